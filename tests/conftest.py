@@ -1,4 +1,4 @@
-"""What every test runs under: no blocking call on the event loop, and the same Hypothesis examples each time."""
+"""Settings for every test: no blocking calls on the event loop, and the same Hypothesis examples in each run."""
 
 from __future__ import annotations
 
@@ -18,20 +18,20 @@ collect_ignore = ["bench", "firmware", "page"]
 
 OURS = ["shoal", "shoal_device"]
 
-# What a journal calls and BlockBuster does not know by itself.
+# Calls that the journal makes and that BlockBuster does not check by default.
 DISK_CALLS = ["fsync", "fdatasync", "pread", "pwrite", "ftruncate", "posix_fallocate"]
 
-# Collecting 8,000 tests makes nothing but what stays: to look for garbage meanwhile takes two seconds of each worker.
+# Collecting 8,000 tests creates almost no garbage, and garbage collection would cost each worker two seconds.
 gc.disable()
 
-# A shell starts what runs in the background with SIGINT ignored, and so would be every process that a test starts.
+# A shell starts background jobs with SIGINT ignored, and every process that a test starts would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 # Each process that imports aiohttp reads the machine's certificate authorities, which takes a tenth of a second. Many
 # tests start processes, and none needs them.
 os.environ["SSL_CERT_FILE"] = os.devnull
 
-# Directories of tests are in memory where it has room. What a disk forgets without power is tried with simulated ones.
+# Test directories are kept in memory if there is enough free space. Power cuts are tested on simulated disks.
 MEMORY = Path("/dev/shm")
 if MEMORY.is_dir() and shutil.disk_usage(MEMORY).free > 4 * 2**30:
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", str(MEMORY))
@@ -42,25 +42,25 @@ settings.register_profile("deep", deadline=None, max_examples=2_000)
 settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
 
 
-@pytest.hookimpl(optionalhook=True)  # of pytest-xdist, which single runs may leave out
+@pytest.hookimpl(optionalhook=True)  # A hook of pytest-xdist, which may not be loaded.
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Half more than there are cores, since tests wait for disks and processes a third of their time.
+    """Use 1.5 workers per core, because tests spend a third of their time waiting for disks and processes.
 
-    None where output goes to the terminal (`-s`): a worker has no terminal.
+    Use no workers when output goes to the terminal (`-s`), because a worker has no terminal.
     """
     return 0 if config.getoption("capture") == "no" else (len(os.sched_getaffinity(0)) * 3 + 1) // 2
 
 
 def pytest_collection_finish() -> None:
-    """From now on garbage is looked for again, and not among the tests."""
+    """Enable garbage collection again, but exclude the objects that test collection created."""
     gc.freeze()
-    gc.set_threshold(20_000)  # by default, Python looks after every 700 new objects
+    gc.set_threshold(20_000)  # By default, Python collects after every 700 new objects.
     gc.enable()
 
 
 @pytest.fixture(scope="session", autouse=True)
 def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
-    """A file, lock or socket call that can wait, made by our code on a running loop, raises BlockingError."""
+    """Raise BlockingError when shoal makes a blocking file, lock or socket call on a running event loop."""
     with blockbuster_ctx(scanned_modules=OURS) as blockbuster:
         for name in DISK_CALLS:
             call = BlockBusterFunction(None, f"os.{name}", scanned_modules=OURS)
@@ -69,15 +69,15 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
             call = BlockBusterFunction(None, name, scanned_modules=OURS)
             call.can_block_in("shoal/testing/inline_worker.py", {"submit"})
             blockbuster.functions[name] = call.activate()
-        # What the kernel answers from memory.
+        # The kernel serves this file from memory.
         blockbuster.functions["io.TextIOWrapper.read"].can_block_in(
             "shoal/observe/metrics.py", {"bytes_written"}
         )
-        # `shoal.connect` is called, not awaited, and refuses a file that has no certificates at once.
+        # `shoal.connect` is not a coroutine, and it immediately refuses a file that has no certificates.
         blockbuster.functions["io.BufferedReader.read"].can_block_in(
             "shoal/client/http_request.py", {"trusting"}
         )
-        # coverage counts lines in the midst of ours, under a lock of its own.
+        # Coverage takes its own lock while it counts the lines of our code.
         for name in ("threading.Lock.acquire", "threading.Lock.acquire_lock"):
             blockbuster.functions[name].can_block_in("coverage/collector.py", {"lock_data"})
         yield blockbuster

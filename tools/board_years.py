@@ -1,9 +1,9 @@
-"""Years of one board on a fake clock: the real store with its files, the agent's readings and summaries.
+"""Simulates years of one board on a fake clock, with the real store and the agent's readings and summaries.
 
-`make years` prints how large the files are, month by month, and what is written to the disk a day. Readings are
-stored an hour at a time, since one by one two years would take days. The first hour of each month is stored one by
-one, as a board does it: what the kernel says that it wrote (`/proc/self/io`), times 24, is what a day costs the card.
-Two years at one reading a second take some hours; `INTERVAL=60` has the same months with a sixtieth of the readings.
+`make years` prints the size of the files and the bytes written per day, month by month. Readings are stored in
+batches, because storing two years of them one by one would take days. The first hour of each month is stored one
+by one, as on a board. The bytes written in that hour (`/proc/self/io`), times 24, give the daily wear of the card.
+Two years at one reading a second take some hours. `INTERVAL=60` covers the same months with fewer readings.
 """
 
 from __future__ import annotations
@@ -36,24 +36,24 @@ from shoal_host.bench.scenarios.wear import FakeTimeLoop
 
 HOUR_S: Final = 3_600
 AT_ONCE: Final = 900
-"""Readings in one append: rows are removed in steps behind the appends, and must have as many turns as they need."""
+"""Readings per append. Old rows are removed in steps between appends, so there must be enough appends."""
 STREAM: Final = Settings("n1").stream_id
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How long, and how densely."""
+    """The length of the simulation and the interval between readings."""
 
     days: int = 730
     interval_s: int = 1
     month_days: int = 30
     kept_bytes: int = KEPT_BYTES
-    """Of each stream."""
+    """The retention limit of each stream."""
 
 
 @dataclass(frozen=True)
 class Month:
-    """What there is at the end of one."""
+    """The measurements at the end of a month."""
 
     day: int
     readings: int
@@ -64,7 +64,7 @@ class Month:
 
 
 class Readings:
-    """An hour of readings as the agent makes them, over and over, each with its own time; and what they come to."""
+    """Repeats one hour of the agent's readings with new timestamps, and tracks their expected aggregate."""
 
     def __init__(self, clock: FakeClock, interval_s: int) -> None:
         self._clock = clock
@@ -76,7 +76,7 @@ class Readings:
         self.count = 0
 
     def take(self, count: int) -> list[NewEvent]:
-        """The next ones; their time passes."""
+        """Return the next readings, and advance the clock past them."""
         return [self._next() for _ in range(count)]
 
     def _next(self) -> NewEvent:
@@ -92,7 +92,7 @@ class Readings:
         return {name: sum(data[name]["$sum"] for data in self._hour[:count]) for name in COUNTERS}
 
     def state(self) -> dict[str, Any]:
-        """What all readings so far fold to."""
+        """The expected aggregate of all readings so far."""
         at = (self.count - 1) % len(self._hour)
         totals = self._totals + Counter(self._growth(at + 1))
         last = finalize(self._hour[at]) | {"measured_epoch_us": self._clock.wall().epoch_us}
@@ -105,7 +105,7 @@ def _measured(number: int) -> dict[str, Any]:
 
 
 def _reading(number: int) -> Reading:
-    """Of a Raspberry Pi with a card of 16 GB."""
+    """A reading of a Raspberry Pi with a 16 GB card."""
     return Reading(
         cpu_percent=number % 200 / 2,
         load_1m=number % 90 / 100,
@@ -126,17 +126,17 @@ def _reading(number: int) -> Reading:
     )
 
 
-def live(plan: Plan, data_dir: Path, heard: Callable[[Month], None]) -> None:
-    """Live through `plan`; each month is `heard`. Raises AssertionError when a total is not right."""
+def live(plan: Plan, data_dir: Path, on_month: Callable[[Month], None]) -> None:
+    """Simulate `plan`, and call `on_month` after each month. Raises AssertionError if a total is wrong."""
     clock = FakeClock()
     with asyncio.Runner(loop_factory=lambda: FakeTimeLoop(clock)) as runner:
-        runner.run(_live(plan, data_dir, clock, heard))
+        runner.run(_simulate(plan, data_dir, clock, on_month))
 
 
-async def _live(plan: Plan, data_dir: Path, clock: FakeClock, heard: Callable[[Month], None]) -> None:
+async def _simulate(plan: Plan, data_dir: Path, clock: FakeClock, on_month: Callable[[Month], None]) -> None:
     readings = Readings(clock, plan.interval_s)
     async with shoal.open(data_dir=data_dir, means=Dependencies(clock=clock)) as store:
-        summaries = Summaries(store, STREAM, sleep=_never, report=_complain, kept_bytes=plan.kept_bytes)
+        summaries = Summaries(store, STREAM, sleep=_never, report=_fail, kept_bytes=plan.kept_bytes)
         lasting = asyncio.all_tasks()
         for day in range(plan.days):
             if day % plan.month_days == 0:
@@ -148,13 +148,13 @@ async def _live(plan: Plan, data_dir: Path, clock: FakeClock, heard: Callable[[M
                 await store.streams.append(STREAM, ANY_VERSION, readings.take(count))
                 while await summaries.poll():
                     pass
-                await _quiet(lasting)
+                await _wait_for_background_tasks(lasting)
             if (day + 1) % plan.month_days == 0 or day + 1 == plan.days:
-                heard(await _month(store, readings, day + 1, data_dir, written_a_day))
+                on_month(await _month(store, readings, day + 1, data_dir, written_a_day))
 
 
-async def _quiet(lasting: set[asyncio.Task[Any]]) -> None:
-    """Until the store has done what it began by itself: to it, that takes no time."""
+async def _wait_for_background_tasks(lasting: set[asyncio.Task[Any]]) -> None:
+    """Wait for the store's background tasks, so that they take no simulated time."""
     while working := asyncio.all_tasks() - lasting:
         await asyncio.wait(working)
 
@@ -170,11 +170,11 @@ async def _one_by_one(store: Store, readings: Readings, summaries: Summaries, in
 
 
 async def _month(store: Store, readings: Readings, day: int, data_dir: Path, written_a_day: int) -> Month:
-    """Look whether everything is still true, and how large the files are."""
+    """Check the aggregates, and measure the files."""
     folded = await store.aggregate(STREAM)
     expected = readings.state()
     del folded.state[MARK]
-    assert folded.version == readings.count, (folded.version, readings.count)  # one event more: the mark
+    assert folded.version == readings.count, (folded.version, readings.count)  # The mark is one more event.
     assert folded.state == expected, (folded.state, expected)
     thin = await store.aggregate(minutes_stream(STREAM))
     until = await store.aggregate(STREAM, at=thin.state["through_version"])
@@ -192,15 +192,15 @@ async def _month(store: Store, readings: Readings, day: int, data_dir: Path, wri
 
 
 def used_bytes(data_dir: Path) -> int:
-    """What the files take on the disk."""
+    """The disk space that the files use."""
     return sum(path.stat().st_blocks * 512 for path in data_dir.rglob("*") if path.is_file())
 
 
 async def _never(seconds: float) -> None:
-    raise AssertionError("looks are called for here, not waited for")
+    raise AssertionError("the simulation polls the summaries itself, so they must not sleep")
 
 
-def _complain(line: str) -> None:
+def _fail(line: str) -> None:
     raise AssertionError(line)
 
 

@@ -1,6 +1,6 @@
-"""Print constraints for pip: the lowest version that pyproject.toml allows of all that users install.
+"""Prints pip constraints with the lowest version that pyproject.toml allows for each dependency that users install.
 
-Tools of the tests have their versions of constraints.txt. What the lowest versions need themselves is left to pip.
+Test tools keep their versions from constraints.txt. Indirect dependencies are left to pip.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 ROOT: Final = Path(__file__).parents[1]
 EXTRAS: Final = ("host", "otel", "speed")
-"""Those that users install."""
+"""The extras that users install."""
 
 
 def lowest(project: dict[str, Any]) -> dict[str, str]:
@@ -42,7 +42,7 @@ def same_name(name: str) -> str:
 
 
 def main() -> None:
-    """Print them."""
+    """Print the constraints."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
     versions = pinned((ROOT / "constraints.txt").read_text("utf-8"))
     tools = [re.split(r"[^\w.-]", tool)[0] for tool in project["optional-dependencies"]["dev"]]

@@ -1,4 +1,4 @@
-"""The parts of the manual that are made from the code: each stands between two comments in its page."""
+"""Generates parts of the manual from the code. Each part stands between two comments in its page."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def metrics() -> str:
 
 
 def problems() -> str:
-    """All codes of errors, with their status."""
+    """All error codes with their HTTP status."""
     kinds = {
         kind.code: kind
         for _, kind in inspect.getmembers(errors, inspect.isclass)
@@ -83,7 +83,7 @@ def problems() -> str:
 
 
 def commands() -> str:
-    """Every command with its options, after a table of all."""
+    """A table of all commands, followed by each command with its options."""
     context = click.Context(cli)
     made = {name: cli.get_command(context, name) for name in sorted(COMMANDS)}
     index = _table(
@@ -131,7 +131,7 @@ def _paragraphs(text: str) -> str:
     paragraphs = re.split(r"\n\s*\n", inspect.cleandoc(text.partition("\f")[0]))
     shown = []
     for paragraph in paragraphs:
-        if paragraph.lstrip().startswith("\b"):  # Click's sign that lines stay as they are
+        if paragraph.lstrip().startswith("\b"):  # Click's marker for text that must not be rewrapped.
             shown.append(f"```text\n{paragraph.replace(chr(8), '').strip(chr(10))}\n```")
         else:
             shown.append(" ".join(paragraph.split()))
@@ -144,8 +144,8 @@ def _options(command: click.Command, wanted: Callable[[str], bool]) -> str:
     for param in command.params:
         record = param.get_help_record(context)
         if record is not None and isinstance(param, click.Option) and wanted(param.name or ""):
-            spelt, said = (" ".join(part.split()).replace("|", "\\|") for part in record)
-            rows.append(f"| `{spelt}` | {said} |")
+            spelt, description = (" ".join(part.split()).replace("|", "\\|") for part in record)
+            rows.append(f"| `{spelt}` | {description} |")
     return _table("| option | what it does |", iter(rows)) if rows else ""
 
 
@@ -159,7 +159,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
     ("cli.md", "commands"): commands,
     **{("python.md", name): part for name, part in python_reference.PARTS.items()},
 }
-"""By page and name of the part."""
+"""The generator of each part, by page and part name."""
 
 
 def parts(page: str, name: str) -> tuple[str, str, str]:

@@ -29,7 +29,7 @@ class _Source(str):
 
 
 def _default(value: Any) -> Any:
-    """A default value as a caller would write it, or `...` for an object whose representation says nothing."""
+    """A default value as a caller would write it, or `...` for an object without a useful representation."""
     if value is inspect.Parameter.empty or isinstance(value, str | float | tuple | bool | None):
         return value
     return int(value) if isinstance(value, int) else _Source("...")
@@ -56,7 +56,7 @@ def _signature(name: str, function: Callable[..., Any]) -> str:
 
 
 def _wrapped(line: str) -> Iterator[str]:
-    """A signature in lines that end between two parameters."""
+    """Wrap a signature, breaking lines only between parameters."""
     current = ""
     for part in re.split(r"(?<=,) (?=\*|\w+[:=])", line):
         if current and len(current) + len(part) >= LINE_WIDTH:
@@ -80,7 +80,7 @@ def _functions(prefix: str, owner: Any, names: str) -> str:
 
 
 def _public_members(cls: type) -> Iterator[tuple[str, Any]]:
-    """In the order of the source, with inherited members last."""
+    """The public methods and properties in source order, with inherited members last."""
     members = {
         name: None for base in cls.__mro__ if base.__module__.startswith("shoal") for name in vars(base)
     }

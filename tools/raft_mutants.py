@@ -1,7 +1,7 @@
-"""The rules of consensus broken on purpose, one at a time: each mutant must be killed by the test that its rule names.
+"""Mutation tests for the rules of consensus: each mutant must be killed by the test that its rule names.
 
-`make mutants` tries all of tests/mutants/*.toml, each in a copy of the package, and prints the score. Killed is one
-whose test fails at an assertion; one that hangs, cannot run, or does not apply at exactly one place is not.
+`make mutants` tries all mutants in tests/mutants/*.toml, each in a copy of the package, and prints the score. A mutant
+is killed if its test fails an assertion. It is not killed if it hangs, cannot run, or does not apply exactly once.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Mutant:
         return f"{self.rule}: {self.name}"
 
     def applied(self, text: str) -> str | None:
-        """The file with the rule broken, None where `old` is not there exactly once."""
+        """The text with the rule broken, or None unless `old` occurs exactly once."""
         return text.replace(self.old, self.new) if text.count(self.old) == 1 else None
 
 
@@ -75,12 +75,12 @@ class Copy:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         shutil.copytree(PACKAGE, directory / "shoal", ignore=shutil.ignore_patterns("__pycache__"))
-        # By the sources' hashes: two mutants of one second may be of one size.
+        # Invalidate by hash, because two mutants may have the same size and modification time.
         compiling = ("-m", "compileall", "-q", "--invalidation-mode", "checked-hash", "shoal")
         subprocess.run([sys.executable, *compiling], cwd=directory, check=True)
 
     def run(self, tests: Iterable[str]) -> tuple[int, str]:
-        """Run tests on it: pytest's exit code and words."""
+        """Run tests against this copy, and return pytest's exit code and output."""
         options = (
             "-x",
             "-q",
@@ -110,7 +110,7 @@ class Copy:
         return done.returncode, done.stdout + done.stderr
 
     def judge(self, mutant: Mutant) -> str:
-        """Empty for a mutant that was killed, else why not."""
+        """Return an empty string if the mutant is killed, and otherwise the reason why it is not."""
         path = self.directory / "shoal" / mutant.file
         text = path.read_text()
         changed = mutant.applied(text)
@@ -123,26 +123,26 @@ class Copy:
             path.write_text(text)
 
 
-def verdict(code: int, words: str) -> str:
-    """What pytest's end says of a mutant; empty: killed."""
+def verdict(code: int, output: str) -> str:
+    """Interpret pytest's result for a mutant. An empty string means that the mutant was killed."""
     if code == 0:
         return "survives"
-    errors = re.findall(r"^\S+:\d+: (\w+)", words, re.MULTILINE)
+    errors = re.findall(r"^\S+:\d+: (\w+)", output, re.MULTILINE)
     if code != 1 or not errors:
-        return "is not killed by an assertion:\n" + words
+        return "is not killed by an assertion:\n" + output
     if set(errors) & CANNOT_RUN:
-        return "cannot run:\n" + words
+        return "cannot run:\n" + output
     return ""
 
 
 def try_all(mutants: list[Mutant], workers: int = os.cpu_count() or 1) -> dict[Mutant, str]:
-    """Judge them all, in as many processes at a time; first the tests must pass on the package as it is."""
+    """Evaluate all mutants in `workers` parallel processes. The tests must first pass without any mutant."""
     with TemporaryDirectory(prefix="shoal-mutants-") as scratch:
         copies: SimpleQueue[Copy] = SimpleQueue()
         first = Copy(Path(scratch) / "0")
-        code, words = first.run(sorted({mutant.test_id for mutant in mutants}))
+        code, output = first.run(sorted({mutant.test_id for mutant in mutants}))
         if code:
-            raise SystemExit(f"the tests fail without any mutant:\n{words}")
+            raise SystemExit(f"the tests fail without any mutant:\n{output}")
         for number in range(workers):
             copies.put(Copy(Path(scratch) / str(number)) if number else first)
 
@@ -158,7 +158,7 @@ def try_all(mutants: list[Mutant], workers: int = os.cpu_count() or 1) -> dict[M
 
 
 def table(outcomes: dict[Mutant, str]) -> Iterable[str]:
-    """What came of each, in lines."""
+    """The lines of the report, with the outcome of each mutant."""
     rule = ""
     for mutant, why in outcomes.items():
         if mutant.rule != rule:
@@ -172,7 +172,7 @@ def table(outcomes: dict[Mutant, str]) -> Iterable[str]:
 
 
 def main() -> int:
-    """Words on the command line choose the mutants whose rule, name or test has them all."""
+    """Run the mutants whose rule, name or test contains all the words on the command line."""
     wanted = sys.argv[1:]
     outcomes = try_all([m for m in read_mutants() if all(word in f"{m} {m.test}" for word in wanted)])
     sys.stdout.writelines(line + "\n" for line in table(outcomes))

@@ -22,7 +22,7 @@ GB = 10**9
 
 
 def reading(second: int, random: Random) -> Reading:
-    """The state of a lightly loaded board, so many seconds after its start."""
+    """The state of a lightly loaded board, `second` seconds after its start."""
     load = 18 + 12 * math.sin(second / 6) + random.uniform(0, 6)
     return Reading(
         cpu_percent=round(load, 1),

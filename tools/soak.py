@@ -1,7 +1,7 @@
 """`make soak`: the long sets of tests take turns with new seeds until the time is over.
 
-A round is one run of pytest over one set. It gets a seed of its own (SHOAL_TEST_SEED, see `seeds.py`), and says how to
-run it again when it fails. A set that has failed is not run any more; the others go on.
+A round is one run of pytest over one set, with its own seed (SHOAL_TEST_SEED, see `seeds.py`). A failed round prints
+the command that repeats it. A set that has failed is not run again, and the other sets continue.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[1]
 SEEDS_A_ROUND: Final = 1_000
-"""The seeds of two rounds are so far apart, since a round counts up from its own."""
+"""The distance between the seeds of two rounds, because a round counts up from its own seed."""
 ROUND_LIMIT_S: Final = 900
-"""A round that takes longer hangs."""
+"""A round that takes longer is considered hung."""
 
 
 @dataclass(frozen=True)
 class LongSet:
-    """Tests that are worth repeating with other seeds; `tries` says what one round of them is."""
+    """Tests that are worth repeating with other seeds. `tries` describes one round of them."""
 
     name: str
     share: int
@@ -98,7 +98,7 @@ SETS: Final = (
     LongSet(
         "kills",
         1,
-        "boards and consumers killed under load",
+        "nodes and consumers killed under load",
         ("tests/e2e/test_kill9.py", "tests/e2e/test_subscriptions.py"),
     ),
     LongSet(
@@ -151,16 +151,16 @@ SETS: Final = (
 
 
 class Round(NamedTuple):
-    """What became of one run of a set."""
+    """The result of one run of a set."""
 
     of: LongSet
     seed: int
     seconds: float
-    held: bool
+    passed: bool
 
 
 def next_set(sets: Sequence[LongSet], rounds: Sequence[Round], left_s: float) -> LongSet | None:
-    """The set that has had the least of its share, among those that hold so far and fit into the time left."""
+    """The set that is furthest behind its share, among those that have not failed and fit into the time left."""
 
     def seconds(of: LongSet) -> list[float]:
         return [done.seconds for done in rounds if done.of is of]
@@ -168,9 +168,9 @@ def next_set(sets: Sequence[LongSet], rounds: Sequence[Round], left_s: float) ->
     def expected_s(of: LongSet) -> float:
         return max(seconds(of), default=of.expected_s if rounds else 0)
 
-    failed = {done.of.name for done in rounds if not done.held}
-    holding = [each for each in sets if each.name not in failed]
-    fitting = [each for each in holding if left_s > 0 and expected_s(each) <= left_s]
+    failed = {done.of.name for done in rounds if not done.passed}
+    not_failed = [each for each in sets if each.name not in failed]
+    fitting = [each for each in not_failed if left_s > 0 and expected_s(each) <= left_s]
     return min(fitting, key=lambda each: sum(seconds(each)) / each.share, default=None)
 
 
@@ -190,20 +190,20 @@ def take_turns(
     end, rounds = now() + budget_s, list[Round]()
     while (chosen := next_set(sets, rounds, end - now())) is not None:
         seed, begun = first_seed + len(rounds) * SEEDS_A_ROUND, now()
-        held = run(chosen, seed)
-        rounds.append(Round(chosen, seed, now() - begun, held))
+        passed = run(chosen, seed)
+        rounds.append(Round(chosen, seed, now() - begun, passed))
         yield rounds[-1]
 
 
-def say(text: str) -> None:
-    """A line for whoever waits."""
+def print_line(text: str) -> None:
+    """Print a line immediately."""
     sys.stdout.write(text + "\n")
     sys.stdout.flush()
 
 
 def run_round(chosen: LongSet, seed: int) -> bool:
-    """One run of pytest. What it says is shown only if it fails."""
-    say(f"{chosen.name}, seed {seed}: {chosen.tries} ...")
+    """Run pytest once. Its output is shown only if it fails."""
+    print_line(f"{chosen.name}, seed {seed}: {chosen.tries} ...")
     command = (
         sys.executable,
         "-m",
@@ -226,24 +226,27 @@ def run_round(chosen: LongSet, seed: int) -> bool:
             timeout=ROUND_LIMIT_S,
         )
     except subprocess.TimeoutExpired as hung:
-        said, held = f"{(hung.stdout or b'').decode(errors='replace')}\nit hung for {ROUND_LIMIT_S} s", False
+        output, passed = (
+            f"{(hung.stdout or b'').decode(errors='replace')}\nit hung for {ROUND_LIMIT_S} s",
+            False,
+        )
     else:
-        said, held = done.stdout, done.returncode == 0
-    if not held:
-        say(f"{said}\n{chosen.name} FAILED; again: make soak ONLY={chosen.name} SEED={seed}")
-    return held
+        output, passed = done.stdout, done.returncode == 0
+    if not passed:
+        print_line(f"{output}\n{chosen.name} FAILED; again: make soak ONLY={chosen.name} SEED={seed}")
+    return passed
 
 
 def summary(rounds: Sequence[Round], first_seed: int) -> str:
-    """What was run, how many times, from which seed, and what failed."""
+    """A line that lists the rounds, the first seed and the failures."""
     times = Counter(done.of.tries for done in rounds)
     ran = "; ".join(f"{count} x {tries}" for tries, count in times.items())
-    failed = ", ".join(f"{done.of.name} with seed {done.seed}" for done in rounds if not done.held)
+    failed = ", ".join(f"{done.of.name} with seed {done.seed}" for done in rounds if not done.passed)
     return f"soak from seed {first_seed}: {ran or 'nothing'}: {f'FAILED: {failed}' if failed else 'all held'}"
 
 
 def main() -> int:
-    """With both a set and a seed, exactly that round is run again."""
+    """Run the sets. If both a set and a seed are given, repeat exactly that round."""
     parser = argparse.ArgumentParser(description="Run the long sets of tests with new seeds.")
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--seed", type=int, help="begin with this seed instead of a new one")
@@ -252,7 +255,7 @@ def main() -> int:
     sets = [each for each in SETS if options.only in (None, each.name)]
     seed = random.randrange(1, 1_000_000) * SEEDS_A_ROUND if options.seed is None else options.seed
     again = options.only is not None and options.seed is not None
-    say(f"soak: {'one round' if again else f'{options.minutes:g} minutes'} from seed {seed}")
+    print_line(f"soak: {'one round' if again else f'{options.minutes:g} minutes'} from seed {seed}")
     rounds: list[Round] = []
     code = 0
     try:
@@ -262,8 +265,8 @@ def main() -> int:
                 break
     except KeyboardInterrupt:
         code = 130
-    say(summary(rounds, seed))
-    return code or any(not done.held for done in rounds) or not rounds
+    print_line(summary(rounds, seed))
+    return code or any(not done.passed for done in rounds) or not rounds
 
 
 if __name__ == "__main__":

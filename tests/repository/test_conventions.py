@@ -1,4 +1,4 @@
-"""The house rules that no linter knows, each as a test. CONTRIBUTING.md says why they are there."""
+"""The project's conventions that no linter checks. CONTRIBUTING.md gives the reasons for them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ FOLDER_MODULES = 25
 MODULE_LINES = 800
 FUNCTION_LINES = 70
 
-# Written in pieces, so that this file does not offend against itself.
+# The patterns are written in pieces, so that they do not match this file.
 POSTPONED = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK")) + r")\b")
 ELSEWHERE = re.compile(
     "|".join(("/wo" + "rk/", "/fa" + "rm/", "/ro" + "ot/", "/ho" + "me/", "fi" + "le:///"))
@@ -27,9 +27,9 @@ ELSEWHERE = re.compile(
 )  # fmt: skip
 
 
-def house_files() -> Iterator[Path]:
+def project_files() -> Iterator[Path]:
     """Every text file that belongs to the project."""
-    not_ours = (".coverage", ".git")  # a linked worktree has a file in the place of the folder .git
+    not_ours = (".coverage", ".git")  # In a linked worktree, .git is a file.
     ours = (path for path in ROOT.iterdir() if path.is_file())
     yield from (path for path in ours if path.name == ".gitignore" or not path.name.startswith(not_ours))
     for folder in FOLDERS:
@@ -50,19 +50,19 @@ def where(path: Path, line: int | None = None) -> str:
 
 def lines_matching(pattern: re.Pattern[str]) -> list[str]:
     found = []
-    for path in house_files():
+    for path in project_files():
         text = path.read_text(encoding="utf-8")
         found += [where(path, text.count("\n", 0, hit.start()) + 1) for hit in pattern.finditer(text)]
     return found
 
 
-def test_every_document_that_is_named_is_here() -> None:
-    """A reader cannot look up what stands in any other."""
-    here = {path.name for path in house_files()}
+def test_every_named_document_exists() -> None:
+    """A reader cannot look up a document that is not in the repository."""
+    here = {path.name for path in project_files()}
     named = re.compile(r"(?<![\w*./-])[\w-]+\.md\b")
     missing = [
         f"{where(path)}: {name}"
-        for path in house_files()
+        for path in project_files()
         for name in named.findall(path.read_text(encoding="utf-8"))
         if name not in here
     ]
@@ -75,7 +75,7 @@ def test_modules_stay_short() -> None:
 
 
 def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """As `ast.walk`, without the expressions, which take most of its time."""
+    """Like `ast.walk`, but skips expressions, which take most of its time."""
     yield node
     for field in ("body", "orelse", "finalbody", "handlers", "cases"):
         for child in getattr(node, field, ()):
@@ -101,8 +101,8 @@ def test_no_path_of_one_machine_and_no_registry_address() -> None:
     assert lines_matching(ELSEWHERE) == []
 
 
-def test_errors_reach_futures_in_the_one_way_that_lets_nobody_wait() -> None:
-    """Asyncio complains in the log of an error that nobody retrieved, and whoever waited may have gone."""
+def test_errors_are_set_on_futures_only_through_the_shared_helper() -> None:
+    """Asyncio logs an error that nobody retrieved, and the task that was waiting for it may have been cancelled."""
     own = {"core/shoal/base/futures.py", "core/shoal/testing/sim_loop.py"}
     found = {where(path) for path in python_files(SOURCES) if ".set_exception(" in path.read_text("utf-8")}
     assert found == own
@@ -136,5 +136,5 @@ def test_every_dependency_is_pinned_exactly() -> None:
 
 
 def normal(name: str) -> str:
-    """A distribution's name as indexes compare it (PEP 503)."""
+    """A distribution's normalized name (PEP 503)."""
     return re.sub(r"[-_.]+", "-", name).lower()

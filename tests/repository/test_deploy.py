@@ -1,4 +1,4 @@
-"""The container file and the Kubernetes objects, against the keys, ports and routes of the code."""
+"""Checks the container file and the Kubernetes objects against the keys, ports and routes in the code."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def service(name: str) -> dict[str, Any]:
 
 
 def environ(pod: str = "shoal-0") -> dict[str, str]:
-    """As the kubelet makes it: a value may name variables that stand before it."""
+    """The environment as the kubelet builds it: a value may refer to variables that are defined before it."""
     fields = {"metadata.name": pod, "status.podIP": "10.1.2.3"}
     made: dict[str, str] = {}
     for variable in CONTAINER["env"]:
@@ -71,7 +71,7 @@ def test_every_variable_is_one_that_shoald_knows() -> None:
     assert POD["enableServiceLinks"] is False
 
 
-def test_the_pods_begin_one_cluster_and_find_each_other_before_they_are_ready() -> None:
+def test_the_pods_bootstrap_one_cluster_and_discover_each_other_before_they_are_ready() -> None:
     config, spec = configured(), STATEFULSET["spec"]
     assert (config.mode, config.bootstrap_expect) == ("cluster", spec["replicas"])
     assert (config.discovery.methods, config.discovery.k8s_service) == (("k8s",), spec["serviceName"])
@@ -92,19 +92,19 @@ def test_ports_are_those_that_shoald_listens_on() -> None:
     assert image_environ()["SHOAL_LISTEN"] == f"0.0.0.0:{listens['http']}"
 
 
-def test_a_pod_tells_clients_an_address_that_they_can_reach() -> None:
+def test_a_pod_advertises_an_address_that_clients_can_reach() -> None:
     assert split_address(configured().listen)[0] == environ()["POD_IP"]
 
 
 @pytest.mark.parametrize("probe", ["startupProbe", "readinessProbe", "livenessProbe"])
-def test_probes_ask_what_needs_no_token(probe: str) -> None:
+def test_probes_use_routes_that_need_no_token(probe: str) -> None:
     asked = CONTAINER[probe]["httpGet"]
     assert asked["path"] in open_paths()
     assert asked["path"] == ("/readyz" if probe == "readinessProbe" else "/livez")
     assert asked["port"] == "http"
 
 
-def test_the_image_is_asked_whether_it_is_ready() -> None:
+def test_the_health_check_of_the_image_requests_readiness() -> None:
     (command,) = re.findall(r"^HEALTHCHECK .* CMD (\[.*\])$", CONTAINERFILE, re.MULTILINE)
     (path,) = re.findall(r"127\.0\.0\.1:4589(/\w+)", json.loads(command)[2])
     assert path == "/readyz"
@@ -127,7 +127,7 @@ def test_only_the_data_directory_is_written_to_and_not_by_root() -> None:
     assert own["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_each_pod_has_its_own_identity_where_shoald_looks_for_it() -> None:
+def test_each_pod_has_its_own_identity_in_the_tls_directory() -> None:
     mount = mounts()["tls"]
     assert (mount["mountPath"], mount["subPathExpr"]) == (str(configured().tls_dir), "$(POD_NAME)")
     secrets = {volume["name"]: volume["secret"] for volume in POD["volumes"]}
@@ -144,7 +144,7 @@ def test_all_pods_know_the_same_tokens() -> None:
     assert mount["subPath"] == TOKENS_FILE
 
 
-def test_a_majority_always_stays() -> None:
+def test_disruptions_leave_a_majority_running() -> None:
     (budget,) = (found["spec"] for found in OBJECTS if found["kind"] == "PodDisruptionBudget")
     assert budget["maxUnavailable"] == 1
     (term,) = POD["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
@@ -155,7 +155,7 @@ def test_a_majority_always_stays() -> None:
     assert chosen == [{"matchLabels": labels}] * len(chosen)
 
 
-def test_the_image_is_of_this_release_and_of_a_python_that_it_takes() -> None:
+def test_the_image_uses_this_release_and_pinned_dependencies() -> None:
     assert CONTAINER["image"] == f"shoal:{shoal.__version__}"
     assert set(re.findall(r"^FROM (\S+)", CONTAINERFILE, re.MULTILINE)) == {"python:${PYTHON}-slim-bookworm"}
     assert "ENV PIP_CONSTRAINT=/source/constraints.txt" in CONTAINERFILE
@@ -163,14 +163,14 @@ def test_the_image_is_of_this_release_and_of_a_python_that_it_takes() -> None:
 
 UNIT = DEPLOY / "shoald.service"
 EXPOSURE_MOST = 25
-"""Of 100, by `systemd-analyze security`, which counts whatever a service may do."""
+"""The highest allowed exposure score, out of 100, from `systemd-analyze security`."""
 
 
 def unit_values(name: str) -> list[str]:
     return re.findall(rf"^{name}=(.*)$", UNIT.read_text(), re.MULTILINE)
 
 
-def test_the_unit_runs_shoald_as_it_is() -> None:
+def test_the_unit_matches_the_configuration_and_signals_of_shoald() -> None:
     environ = dict(value.split("=", 1) for value in unit_values("Environment"))
     assert unknown_variables(environ) == []
     assert load({}, environ, None).data_dir == Path("/var/lib") / unit_values("StateDirectory")[0]
@@ -178,7 +178,9 @@ def test_the_unit_runs_shoald_as_it_is() -> None:
     assert unit_values("ExecReload") == ["/bin/kill -HUP $MAINPID"]
     assert unit_values("User") == ["shoal"]
     assert float(unit_values("TimeoutStopSec")[0]) > DRAIN_S
-    assert "adjtimex" in unit_values("SystemCallFilter")[0].split()  # by which the store judges its clock
+    assert (
+        "adjtimex" in unit_values("SystemCallFilter")[0].split()
+    )  # The store checks its clock with this call.
     assert not unit_values("ProtectClock")
 
 
@@ -192,4 +194,4 @@ def test_systemd_understands_the_unit_and_finds_it_confined(tmp_path: Path) -> N
             ("systemd-analyze", *check, str(unit)), capture_output=True, check=False, text=True
         )
         assert ran.returncode == 0, ran.stdout + ran.stderr
-        assert unit.name not in ran.stderr  # mistakes that it only warns of
+        assert unit.name not in ran.stderr  # Some mistakes only cause a warning.

@@ -40,8 +40,8 @@ TABLES = {path.partition(".")[0] for path in KEYS if "." in path}
 PATHS = {(route.method, re.sub(r"{\w+}", "{}", route.path)) for route in ROUTES}
 
 
-def is_there(name: str) -> bool:
-    """Whether it is a package, a module or something in one."""
+def exists(name: str) -> bool:
+    """Whether the name resolves to a package, a module or one of their attributes."""
     try:
         pkgutil.resolve_name(name)
     except (ImportError, AttributeError):
@@ -50,7 +50,7 @@ def is_there(name: str) -> bool:
 
 
 def unknown(text: str) -> Iterable[str]:
-    """What a page names as code and the code does not have."""
+    """The names in a page's code spans that do not exist in the code."""
     for name in re.findall(r"`([^`\n]+)`", text):
         word = name.partition(" ")[0]
         if word.startswith("--"):
@@ -59,7 +59,7 @@ def unknown(text: str) -> Iterable[str]:
             path = re.sub(r"{\w+}", "{}", name.partition(" ")[2].partition("?")[0])
             known = (word, path) in PATHS or (word, path.removeprefix("/v1")) in PATHS
         elif re.fullmatch(r"shoal(_host|_device)?(\.\w+)+", name):
-            known = is_there(name)
+            known = exists(name)
         elif re.fullmatch(r"shoal_(?!host|device|mp)[a-z_]+", name):
             known = name.removeprefix("shoal_") in METRICS
         elif re.fullmatch(r"[a-z]+\.[a-z_]+", name) and word.partition(".")[0] in TABLES:
@@ -78,7 +78,7 @@ def test_what_a_page_names_exists(page: Path) -> None:
     assert list(unknown(page.read_text("utf-8"))) == []
 
 
-def test_what_does_not_exist_is_found() -> None:
+def test_unknown_names_are_reported() -> None:
     wrong = (
         "--no-such",
         "GET /v1/nothing",

@@ -1,4 +1,4 @@
-"""The documents against the code: what is generated, and the keys, commands and links that they name."""
+"""Checks the documents against the code: their generated parts, and the keys, commands and links in them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ README = ROOT / "README.md"
 
 
 @pytest.mark.parametrize(("page", "name"), SECTIONS)
-def test_generated_parts_are_as_the_code_has_them(page: str, name: str) -> None:
+def test_generated_parts_are_up_to_date(page: str, name: str) -> None:
     assert parts(page, name)[1] == SECTIONS[page, name](), "run `make reference` and commit the page"
 
 
@@ -41,7 +41,7 @@ DOCUMENTS = [
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_links_lead_somewhere(document: Path) -> None:
+def test_link_targets_exist(document: Path) -> None:
     for target in re.findall(r"\]\(([^)#\s]+)[^)]*\)", document.read_text()):
         if "://" not in target:
             assert (document.parent / target).exists(), target
@@ -56,7 +56,7 @@ def test_tests_and_modules_that_are_named_exist(document: Path) -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_tests_that_hold_an_invariant_exist(document: Path) -> None:
+def test_named_test_functions_exist(document: Path) -> None:
     there = "\n".join(path.read_text() for path in ROOT.glob("tests/**/test_*.py"))
     for name in re.findall(r"`(?:[\w./]+::)?(test_\w+)`", document.read_text()):
         assert f"def {name}(" in there, name
@@ -74,7 +74,7 @@ def shoald_commands() -> Iterator[tuple[str, dict[str, str]]]:
 
 @pytest.mark.parametrize(("line", "variables"), list(shoald_commands()))
 def test_the_configurations_that_the_manual_gives_are_accepted(line: str, variables: dict[str, str]) -> None:
-    """What they name on the disk is not looked at."""
+    """The files that the configurations name are not checked."""
     arguments = vars(parser().parse_args(shlex.split(line, comments=True)))
     assert read_config(arguments, variables).data_dir is not None
 

@@ -1,4 +1,4 @@
-"""The packages of an image against those of the project."""
+"""Compares the packages in a firmware image with the project's dependencies."""
 
 from __future__ import annotations
 

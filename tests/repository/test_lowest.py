@@ -23,7 +23,7 @@ def test_each_dependency_has_a_lower_bound_that_the_tested_version_satisfies() -
 
 
 @pytest.mark.parametrize("requirement", ["aiohttp", "aiohttp>3", "aiohttp==3.14.0", "aiohttp>=3.14,<4"])
-def test_a_dependency_without_a_lower_bound_alone_is_named(requirement: str) -> None:
+def test_a_requirement_that_is_not_just_a_lower_bound_is_refused(requirement: str) -> None:
     extras = {extra: [] for extra in EXTRAS}
     with pytest.raises(ValueError, match=f"{requirement}.*pyproject.toml"):
         lowest({"dependencies": [requirement], "optional-dependencies": extras})

@@ -1,4 +1,4 @@
-"""What the Makefile hands to others, in a directory whose path has a space."""
+"""The arguments and variables that the Makefile passes on, in a directory whose path contains a space."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def place(tmp_path: Path) -> Path:
-    """A checkout, as far as make looks at it, in an awkward place."""
+    """The files of a checkout that make reads, in a directory whose name contains a space."""
     place = tmp_path / "my boards"
     place.mkdir()
     for name in ("Makefile", "constraints.txt", "pyproject.toml"):
@@ -32,12 +32,12 @@ def test_pip_finds_the_constraints_although_it_splits_their_path_at_spaces(place
     assert (place / constraints).is_file()
 
 
-def test_a_board_knows_that_make_started_it_and_gets_its_arguments(place: Path) -> None:
+def test_make_run_passes_from_make_and_its_arguments(place: Path) -> None:
     commands = make(place, "-n", "run", "ARGS=--listen 127.0.0.1:4600")
     assert re.search(r"shoal up --from-make .*--listen 127\.0\.0\.1:4600$", commands, re.MULTILINE)
 
 
-def test_several_boards_have_a_directory_of_their_own(place: Path) -> None:
+def test_a_cluster_has_its_own_data_directory(place: Path) -> None:
     assert "--nodes 1 --data-dir ./shoal-data " in make(place, "-n", "run")
     assert "--nodes 1 --data-dir ./shoal-data " in make(place, "-n", "run", "NODES=1")
     assert "--nodes 3 --data-dir ./shoal-data-3 " in make(place, "-n", "run", "NODES=3")

@@ -78,7 +78,7 @@ def unknown_options(code: str) -> Iterator[str]:
 
 
 def unknown_routes(code: str) -> Iterator[str]:
-    """A path that begins with `...` is the end of a route, and one that ends so is its beginning."""
+    """A path that begins with `...` is a suffix of a route, and a path that ends with `...` is a prefix."""
     start = r"(?:^(GET|PUT|POST|PATCH|DELETE) |:4589(?=/)|^(?=/v1/|/(?!data$)[\w.]+$|\?\w))"
     for method, path, query in re.findall(start + r"([^\s?'\"]*)([^\s'\"]*)", code):
         operations = [

@@ -1,4 +1,4 @@
-"""That the guard of `tests/conftest.py` is awake: without it a blocking call on the loop would go unseen."""
+"""Checks that the guard in `tests/conftest.py` is active. Without it, blocking calls would not be noticed."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ async def test_our_code_may_not_touch_a_file_on_the_loop(tmp_path: Path) -> None
         write_and_sync(tmp_path / "segment")
 
 
-async def test_in_a_thread_it_may(tmp_path: Path) -> None:
+async def test_our_code_may_touch_a_file_in_a_thread(tmp_path: Path) -> None:
     assert await asyncio.to_thread(write_and_sync, tmp_path / "segment") == b"reading"
 
 
-async def test_a_test_itself_may(tmp_path: Path) -> None:
+async def test_test_code_may_touch_a_file_on_the_loop(tmp_path: Path) -> None:
     (tmp_path / "notes").write_text("seen", encoding="utf-8")
     assert (tmp_path / "notes").read_text(encoding="utf-8") == "seen"

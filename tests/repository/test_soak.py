@@ -1,4 +1,4 @@
-"""`make soak`: how it shares out its time, and what it says of a failure."""
+"""`make soak`: how it divides its time, and how it reports a failure."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SMALL = LongSet("small", 1, "few", ())
 
 
 class Runs:
-    """Rounds that take so many seconds of a clock that moves with them."""
+    """Fake rounds that advance a fake clock by the given number of seconds."""
 
     def __init__(self, seconds: dict[str, float], failing: str = "") -> None:
         self.seconds = seconds
@@ -66,9 +66,9 @@ def test_a_set_that_failed_is_not_run_again_and_is_named_with_its_seed() -> None
 def test_a_failure_is_shown_with_the_command_that_repeats_it(capfd: pytest.CaptureFixture[str]) -> None:
     chosen = LongSet("broken", 1, "nothing", ("-n0", "tests/repository/test_that_is_not_there.py"))
     assert not run_round(chosen, 7)
-    said = capfd.readouterr().out
-    assert "test_that_is_not_there.py" in said
-    assert said.endswith("again: make soak ONLY=broken SEED=7\n")
+    output = capfd.readouterr().out
+    assert "test_that_is_not_there.py" in output
+    assert output.endswith("again: make soak ONLY=broken SEED=7\n")
 
 
 def test_names_of_sets_are_unique() -> None:

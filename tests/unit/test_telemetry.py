@@ -1,4 +1,4 @@
-"""Telemetry: attaching, detaching, failing handlers, the default handler, and what emitters carry."""
+"""Telemetry: attaching, detaching, failing handlers, the default handler, and the keys of emitted events."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ABOUT = {"store_id": "main", "stream_id": "s", "new_version": 1}
 
 
 class Recorder:
-    """A handler that keeps what it gets."""
+    """A handler that records its calls."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[telemetry.EventName, dict[str, Any], dict[str, Any], Any]] = []
@@ -58,20 +58,20 @@ class TestHandlers:
         telemetry.emit(STOP, MEASURED, ABOUT)
         assert recorder.seen == [(STOP, MEASURED, ABOUT, {"my": "config"})]
 
-    def test_other_events_do_not_reach_it(self) -> None:
+    def test_other_events_do_not_reach_a_handler(self) -> None:
         recorder = Recorder()
         telemetry.attach("a", [STOP], recorder)
         telemetry.emit(telemetry.STREAM_READ_STOP, MEASURED, ABOUT)
         assert recorder.seen == []
 
-    def test_without_a_list_it_gets_every_event_once(self) -> None:
+    def test_a_handler_without_an_event_list_gets_every_event_once(self) -> None:
         recorder = Recorder()
         telemetry.attach("a", None, recorder)
         for event in telemetry.EVENTS:
             telemetry.emit(event, {}, {})
         assert [event for event, *_ in recorder.seen] == list(telemetry.EVENTS)
 
-    def test_an_event_named_twice_is_heard_once(self) -> None:
+    def test_an_event_named_twice_is_received_once(self) -> None:
         recorder = Recorder()
         telemetry.attach("a", [STOP, STOP], recorder)
         telemetry.emit(STOP, {}, {})
@@ -87,7 +87,7 @@ class TestHandlers:
             telemetry.attach("a", [STOP, ("shoal", "nonsense")], Recorder())
         assert not telemetry.enabled(STOP)
 
-    def test_a_detached_handler_hears_nothing(self) -> None:
+    def test_a_detached_handler_receives_nothing(self) -> None:
         recorder = Recorder()
         telemetry.attach("a", None, recorder)
         telemetry.detach("a")
@@ -113,9 +113,11 @@ class TestHandlers:
 
 
 class TestFailingHandler:
-    """It breaks nothing but itself."""
+    """A handler that raises affects no other code."""
 
-    def test_it_is_detached_and_the_others_still_hear(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_it_is_detached_and_the_others_still_receive_events(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
         recorder = Recorder()
         telemetry.attach("bad", None, failing)
         telemetry.attach("good", [STOP], recorder)
@@ -162,7 +164,9 @@ class TestFailingHandler:
             )
         ]
 
-    def test_handlers_that_fail_at_the_report_end_too(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_handlers_that_fail_on_the_failure_event_are_detached_too(
+        self, caplog: pytest.LogCaptureFixture
+    ) -> None:
         for name in ("a", "b", "c"):
             telemetry.attach(name, None, failing)
         telemetry.emit(STOP, MEASURED, ABOUT)
@@ -171,7 +175,7 @@ class TestFailingHandler:
 
 
 class TestSpan:
-    """Start, then stop or error."""
+    """A span emits a start event, and then a stop or an error event."""
 
     def span(self) -> telemetry.Span:
         return telemetry.span(
@@ -196,7 +200,7 @@ class TestSpan:
         assert_declared(recorder)
         assert recorder.seen[1][1]["duration"] >= 0
 
-    def test_failure_carries_the_errors_code_and_passes_it_on(self) -> None:
+    def test_failure_carries_the_error_code_and_is_raised_again(self) -> None:
         recorder = Recorder()
         telemetry.attach("a", None, recorder)
         with pytest.raises(WrongExpectedVersion), self.span():
@@ -214,7 +218,7 @@ class TestSpan:
 
 
 class TestDefaultHandler:
-    """The logger."""
+    """The handler that writes events to the log."""
 
     def test_it_logs_lifecycle_at_info_and_leaves_hot_events_alone(
         self, caplog: pytest.LogCaptureFixture
@@ -252,16 +256,16 @@ class TestDefaultHandler:
 
 
 class TestDeclarations:
-    """What emitters carry is what the table says."""
+    """Emitted events carry the keys that `EVENTS` declares."""
 
-    def test_the_events_of_the_reference_are_all_there(self) -> None:
-        of_the_reference = """
+    def test_all_required_events_are_declared(self) -> None:
+        required = """
             stream.write.start stream.write.stop stream.write.error stream.read.start stream.read.stop
             subscription.created subscription.deleted subscription.event_delivered snapshot.created snapshot.read
             cluster.node.up cluster.node.down cluster.leader.elected store.started store.stopped
             emitter.broadcast emitter.pool.created
         """
-        assert {".".join(event[1:]) for event in telemetry.EVENTS} >= set(of_the_reference.split())
+        assert {".".join(event[1:]) for event in telemetry.EVENTS} >= set(required.split())
 
     def test_every_emit_in_the_source_carries_the_declared_keys(self) -> None:
         wrong = [
@@ -269,11 +273,11 @@ class TestDeclarations:
         ]
         assert wrong == []
 
-    def test_an_event_without_handlers_costs_about_a_look_up(self) -> None:
+    def test_an_event_without_handlers_costs_about_a_dict_lookup(self) -> None:
         nothing: dict[Any, Any] = {}
-        look_up = min(timeit.repeat(lambda: nothing.get(STOP), number=5000, repeat=7))
+        lookup = min(timeit.repeat(lambda: nothing.get(STOP), number=5000, repeat=7))
         emitting = min(timeit.repeat(lambda: telemetry.emit(STOP, MEASURED, ABOUT), number=5000, repeat=7))
-        assert emitting < 20 * look_up  # twice as much on a quiet machine; this catches a change of kind
+        assert emitting < 20 * lookup  # The factor is about 2 on an idle machine.
 
 
 def assert_declared(recorder: Recorder) -> None:
@@ -308,10 +312,10 @@ def called(node: ast.expr) -> str:
 
 
 @pytest.mark.parametrize("given", [({"to": "a list"},), ()], ids=["with a config", "without"])
-def test_a_handler_is_attached_to_all_events_as_the_reference_has_it(given: tuple[Any, ...]) -> None:
-    heard: list[Any] = []
+def test_a_handler_without_an_event_list_argument_is_attached_to_all_events(given: tuple[Any, ...]) -> None:
+    received: list[Any] = []
     telemetry.attach(
-        "as-there", lambda event, _measured, _about, config: heard.append((event, config)), *given
+        "as-there", lambda event, _measured, _about, config: received.append((event, config)), *given
     )
     try:
         for event in telemetry.EVENTS:
@@ -319,9 +323,9 @@ def test_a_handler_is_attached_to_all_events_as_the_reference_has_it(given: tupl
     finally:
         telemetry.detach("as-there")
     config = given[0] if given else None
-    assert heard == [(event, config) for event in telemetry.EVENTS]
+    assert received == [(event, config) for event in telemetry.EVENTS]
 
 
-def test_what_cannot_be_called_is_no_handler() -> None:
+def test_a_handler_that_is_not_callable_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="function"):
         telemetry.attach("nobody", [telemetry.STREAM_WRITE_STOP], None)

@@ -48,8 +48,8 @@ class Ack(NamedTuple):
 class Sender:
     """One log of a device."""
 
-    def __init__(self, board: HttpNode, name: str = "pump", parent: str = "00" * 8) -> None:
-        self.board, self.name, self.parent = board, name, parent
+    def __init__(self, node: HttpNode, name: str = "pump", parent: str = "00" * 8) -> None:
+        self.board, self.name, self.parent = node, name, parent
         self.log = os.urandom(8).hex()
         self.key = KEY
         self.version = 0
@@ -77,7 +77,7 @@ class Sender:
         return await self.board.call("POST", *self.signed(action, rest))
 
     async def ask(self, action: str = "hello", rest: bytes = b"") -> Ack:
-        """Make a request whose answer must be authentic."""
+        """Make a request whose response must be authentic."""
         path, body = self.signed(action, rest)
         reply = await self.board.call("POST", path, body)
         assert reply.body[-32:] == mac(self.key, b"ack" + body[-32:] + reply.body[:-32]), reply
@@ -86,7 +86,7 @@ class Sender:
         return Ack(reply.status, hwm, crc, time_ms, reply.body[16:-32])
 
     async def send(self, *log: int | bytes, first: int = 1) -> tuple[int, int]:
-        """Send a log of numbers or payloads from `first` on. Returns the status and the mark."""
+        """Send a log of numbers or payloads, starting at `first`. Returns the status and the high-water mark."""
         payloads = [each if isinstance(each, bytes) else payload(each) for each in log]
         return (await self.ask("events", batch(payloads, first)))[:2]
 

@@ -1,6 +1,6 @@
 """Runs `main.py` once on CPython with fake `machine` and `network` modules, and prints their state.
 
-Arguments: the chip, and `power`, `reset` or `watchdog` for what ended the start before.
+Arguments: the chip, and the cause of the last reset (`power`, `reset` or `watchdog`).
 """
 
 import asyncio  # noqa: F401 - it has to see the real platform

@@ -1,4 +1,4 @@
-"""Subscriptions that answer by script, and write down what they are asked: for consumers."""
+"""Scripted subscriptions that record their calls, for testing consumers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def batch(*numbers: int, **given: Any) -> list[Delivered]:
 
 
 class ScriptedSubscriptions:
-    """Pulls give `batches` one by one, then wait for ever; errors in a script are raised."""
+    """Pulls return `batches` one by one, and then wait indefinitely. An exception in a script is raised."""
 
     def __init__(self, *batches: Sequence[Delivered] | Exception, **options: Any) -> None:
         self.batches = list(batches)
@@ -45,7 +45,7 @@ class ScriptedSubscriptions:
         self.endured.append(error)
 
     def subscribe(self, *args: Any, **given: Any) -> PullingConsumer:
-        """The same consumer, whatever is asked for."""
+        """Return the default consumer, whatever the arguments are."""
         return self.consumer()
 
     def asked(self, call: str) -> list[Any]:
@@ -65,7 +65,7 @@ class ScriptedSubscriptions:
         return self._next(self.batches)
 
     def give(self, events: Sequence[Delivered]) -> None:
-        """Answer the pull that waits."""
+        """Complete the waiting pull with these events."""
         self.batches.append(events)
         self.more.set()
 
@@ -91,7 +91,7 @@ class ScriptedSubscriptions:
         self._next(self.leave_responses)
 
     def _next(self, script: list[Any]) -> Any:
-        answer = script.pop(0) if script else None
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        result = script.pop(0) if script else None
+        if isinstance(result, Exception):
+            raise result
+        return result

@@ -1,4 +1,4 @@
-"""A small node for microcontrollers whose answers a test can alter. It shares no code with the device."""
+"""A small node for microcontrollers whose responses a test can alter. It shares no code with the device."""
 
 import asyncio
 import hmac
@@ -36,9 +36,8 @@ class ScriptedNode:
         self.requests = []
         self.connections = 0
         self.extra = b""
-        self.alter = lambda answer: (
-            answer
-        )  # after an altered answer the connection is closed; None is silence
+        # The connection is closed after an altered response. If this returns None, nothing is sent.
+        self.alter = lambda response: response
         self.stored = asyncio.Event()
 
     def data(self, event_type):
@@ -55,14 +54,14 @@ class ScriptedNode:
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
                 body = await reader.readexactly(int(re.search(rb"Length: (\d+)", head)[1]))
-                answer = self._answer(head.split()[1], body)
-                altered = self.alter(answer)
+                response = self._respond(head.split()[1], body)
+                altered = self.alter(response)
                 if altered is not None:
                     writer.write(altered)
-                    if altered != answer:
+                    if altered != response:
                         return
 
-    def _answer(self, path, body):
+    def _respond(self, path, body):
         if body[-32:] != mac(KEY, path, body[:-32]):
             return http(401)
         log, kind = path.decode().split("/")[-2:]
@@ -70,8 +69,8 @@ class ScriptedNode:
         self.marks.setdefault(log, (0, 0))
         if kind == "events":
             self._store(log, body[32:-32])
-        answer = struct.pack("<IIQ", *self.marks[log], 1_800_000_000_000) + self.extra
-        return http(200, answer + mac(KEY, b"ack", body[-32:], answer))
+        response = struct.pack("<IIQ", *self.marks[log], 1_800_000_000_000) + self.extra
+        return http(200, response + mac(KEY, b"ack", body[-32:], response))
 
     def _store(self, log, batch):
         first, count, previous = struct.unpack_from("<IHI", batch)

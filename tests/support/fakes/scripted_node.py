@@ -1,4 +1,4 @@
-"""A board that answers by script, over real HTTP on loopback: for what a sound board never does."""
+"""A scripted node that serves real HTTP on loopback, for behaviour that a healthy node never shows."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ Step = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 class ScriptedNode:
-    """Takes one step of its script for each request, the last one again and again.
+    """Runs one step of its script for each request, and repeats the last step.
 
-    What a client asks beside its calls is no part of the script: `GET /v1/cluster` is answered by `cluster`, as a
-    single board does where none is given, `GET /livez` by `alive`,
-    and what says that a consumer lives by `attended`, as a board of the first release does.
+    A client's background requests are not part of the script. `cluster` handles `GET /v1/cluster`, by default as a
+    single node does. `alive` handles `GET /livez`. `attended` handles a consumer's keep-alive requests, by default
+    as a node of the first release does.
     """
 
     def __init__(self, *script: Step, tls: ssl.SSLContext | None = None) -> None:
@@ -76,7 +76,7 @@ class ScriptedNode:
 
 
 def json_response(document: Any, status: int = 200, **headers: str) -> Step:
-    """A JSON answer."""
+    """A JSON response."""
 
     async def step(request: web.BaseRequest) -> web.StreamResponse:
         return web.Response(
@@ -94,20 +94,20 @@ def problem(status: int, code: str, outcome: str = "not-applied", **facts: Any) 
 
 
 async def hang_up(request: web.BaseRequest) -> web.StreamResponse:
-    """Take the whole request, then break the connection without a word."""
+    """Read the whole request, then abort the connection without a response."""
     assert request.transport is not None
     request.transport.abort()
     return web.Response()
 
 
 async def never_respond(request: web.BaseRequest) -> web.StreamResponse:
-    """Never answer."""
+    """Keep the request open and never respond."""
     await asyncio.Event().wait()
     return web.Response()
 
 
 def event_stream(*parts: bytes, hang: bool = False, status: int = 200, **headers: str) -> Step:
-    """Send the parts as server-sent events, then end, or stay open in silence."""
+    """Send the parts as server-sent events, and then end the response. With `hang`, keep it open."""
 
     async def step(request: web.BaseRequest) -> web.StreamResponse:
         more = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -123,7 +123,7 @@ def event_stream(*parts: bytes, hang: bool = False, status: int = 200, **headers
 
 
 class Pauses:
-    """Sleeps that take no time: they move the clock, and are written down."""
+    """A fake sleep that advances the clock and records its duration."""
 
     def __init__(self, clock: FakeClock) -> None:
         self.ms: list[int] = []

@@ -1,4 +1,4 @@
-"""Everything around a sequencer, in one object that answers when a test tells it to."""
+"""The dependencies of a sequencer, in one object that responds only when the test asks it to."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from shoal.types import ANY_VERSION
 
 
 class SequencerHarness:
-    """Consensus, applier and fetcher in one, each answering when told; the database is what was applied."""
+    """Fakes consensus, the applier and the fetcher. Its database consists of the changes that were applied."""
 
     def __init__(self, name: str = "board", send: Callable[[str, Any], bool] = lambda *_: False) -> None:
         self.clock = FakeClock()
@@ -34,12 +34,12 @@ class SequencerHarness:
         self.ids: dict[tuple[str, Any], StoredId] = {}
         self.searches: list[Search] = []
         self.found: list[Any] = []
-        """What searches find, one after the other: a hit, None, an error, or a future of one of them."""
+        """The results of successive searches: a hit, None, an error, or a future of one of these."""
         self.backlog = 0
         self.role, self.serves, self.leader, self.term = "leader", True, name, 1
         self.index = 0
         self.read_at = 0
-        """What the leader answers to who wants to read."""
+        """The read index that the leader returns."""
         self.failures: list[BaseException] = []
         self.flushes: list[int] = []
         self.sequencer = Sequencer(
@@ -77,7 +77,9 @@ class SequencerHarness:
         self.fetches.append((needs, done))
 
     async def first_match(self, search):
-        self.searches.append(structs.replace(search, hidden=dict(search.hidden)))  # as it is now
+        self.searches.append(
+            structs.replace(search, hidden=dict(search.hidden))
+        )  # Copied, since it changes later.
         found = self.found.pop(0)
         if isinstance(found, asyncio.Future):
             found = await found
@@ -107,7 +109,7 @@ class SequencerHarness:
             await asyncio.sleep(0)
 
     async def through(self):
-        """Let everything submitted be decided."""
+        """Run until every submitted command is decided."""
         await self.turn()
         while self.done is not None:
             if self.fetches:

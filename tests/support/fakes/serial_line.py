@@ -45,7 +45,7 @@ def damaging(text: bytes, damaged: bytes, times=1):
 
 @contextmanager
 def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
-    """Yield the port of a REPL whose files are in `flash`. The unix port takes a restart for the end.
+    """Yield the port of a REPL whose files are in `flash`. The unix port exits when it is restarted.
 
     With `running`, it first runs main.py, whose application has to print "running".
     """

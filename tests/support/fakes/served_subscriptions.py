@@ -1,4 +1,4 @@
-"""Subscriptions that do what a test says and write down what they are asked, served over real HTTP on loopback."""
+"""Scripted subscriptions that record their calls, served over real HTTP on loopback."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ _HEAD: tuple[Any, ...] = (b"\x01" * 16, "t", 1_700_000_000_000_000)
 
 
 def stored(name: str = "s", kind: Any = "stream", selector: Any = "orders") -> Subscription:
-    """A subscription as a store has it."""
+    """A subscription as a store returns it."""
     options = SubscriptionOptions(max_in_flight=7)
     return Subscription(name, kind, selector, "beginning", options, 3, 1_700_000_000_000_001)
 
@@ -52,7 +52,7 @@ def set_aside(position: int) -> ParkedEvent:
 
 
 class ScriptedSubscriptions:
-    """`calls` is what it was asked, `fail` what it raises next; `events` and `batches` are what it delivers."""
+    """`calls` records the calls, which raise `fail` if it is set. `events` and `batches` are delivered."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []
@@ -60,13 +60,13 @@ class ScriptedSubscriptions:
         self.fail: ShoalError | None = None
         self.events: list[Delivered] = []
         self.stubborn = False
-        """A pull that is cancelled has its events already."""
+        """If true, a cancelled pull still returns events."""
         self.pulling = asyncio.Event()
         self.cancelled = asyncio.Event()
         self.batches: asyncio.Queue[list[Delivered] | ShoalError] = asyncio.Queue()
         self.lost = asyncio.Event()
 
-    def _note(self, *call: Any) -> None:
+    def _record(self, *call: Any) -> None:
         self.calls.append(call)
         if self.fail is not None:
             raise self.fail
@@ -80,27 +80,27 @@ class ScriptedSubscriptions:
         return list(self.stored.values())
 
     async def create_or_find(self, name: str, fields: Mapping[str, Any]) -> tuple[Subscription, bool]:
-        self._note("create_or_find", name, dict(fields))
+        self._record("create_or_find", name, dict(fields))
         new = name not in self.stored
         return self.stored.setdefault(name, stored(name, fields["type"], fields.get("selector"))), new
 
-    async def _meant(self, name: str, check: SubscriptionCheck | None) -> None:
+    async def _run_check(self, name: str, check: SubscriptionCheck | None) -> None:
         if check is not None:
             check(await self.get(name))
 
     async def change(
         self, name: str, fields: Mapping[str, Any], check: SubscriptionCheck | None = None
     ) -> Subscription:
-        await self._meant(name, check)
-        self._note("change", name, dict(fields))
+        await self._run_check(name, check)
+        self._record("change", name, dict(fields))
         return await self.get(name)
 
     async def unsubscribe(self, *key: str, check: SubscriptionCheck | None = None) -> None:
-        await self._meant(key[-1], check)
-        self._note("unsubscribe", *key)
+        await self._run_check(key[-1], check)
+        self._record("unsubscribe", *key)
 
     async def pull(self, name: str, count: int, wait_ms: int, consumer: str) -> list[Delivered]:
-        self._note("pull", name, count, wait_ms, consumer)
+        self._record("pull", name, count, wait_ms, consumer)
         if self.events or not wait_ms:
             return self.events
         self.pulling.set()
@@ -116,8 +116,8 @@ class ScriptedSubscriptions:
     async def push(
         self, name: str, consumer: str, prefetch: int | None, check: SubscriptionCheck | None
     ) -> AsyncGenerator[Any, None]:
-        await self._meant(name, check)
-        self._note("push", name, consumer, prefetch)
+        await self._run_check(name, check)
+        self._record("push", name, consumer, prefetch)
         try:
             while True:
                 batch = await self.batches.get()
@@ -128,60 +128,60 @@ class ScriptedSubscriptions:
             self.lost.set()
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
-        self._note("ack_leases", name, leases)
+        self._record("ack_leases", name, leases)
         return 4
 
     async def ack_through(self, name: str, position: int) -> int:
-        self._note("ack_through", name, position)
+        self._record("ack_through", name, position)
         return 5
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
-        self._note("ack_events", name, events)
+        self._record("ack_events", name, events)
         return 6
 
     async def nack(
         self, name: str, leases: Sequence[str], action: str, delay_ms: int | None, reason: str
     ) -> int:
-        self._note("nack", name, leases, action, delay_ms, reason)
+        self._record("nack", name, leases, action, delay_ms, reason)
         return 7
 
     async def extend(self, name: str, leases: Sequence[str]) -> int:
-        self._note("extend", name, leases)
+        self._record("extend", name, leases)
         return 8
 
     async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
-        self._note("attend", name, consumer, wait_ms)
+        self._record("attend", name, consumer, wait_ms)
         return "other"
 
     async def give_back(self, name: str, leases: Sequence[str]) -> None:
-        self._note("give_back", name, leases)
+        self._record("give_back", name, leases)
 
     async def leave(self, name: str, consumer: str) -> None:
-        self._note("leave", name, consumer)
+        self._record("leave", name, consumer)
 
     async def parked_page(self, name: str, after: int, count: int) -> ParkedPage:
-        self._note("parked_page", name, after, count)
+        self._record("parked_page", name, after, count)
         return ParkedPage([set_aside(8)], 8)
 
     async def replay_parked(
         self, name: str, limit: int | None, check: SubscriptionCheck | None = None, *, position: int | None
     ) -> int:
-        await self._meant(name, check)
-        self._note("replay_parked", name, limit, position)
+        await self._run_check(name, check)
+        self._record("replay_parked", name, limit, position)
         return 2
 
     async def skip_parked(self, name: str, *, position: int | None, check: SubscriptionCheck | None) -> int:
-        await self._meant(name, check)
-        self._note("skip_parked", name, position)
+        await self._run_check(name, check)
+        self._record("skip_parked", name, position)
         return 1
 
     async def reset(self, name: str, to: str | int, check: SubscriptionCheck | None = None) -> Subscription:
-        await self._meant(name, check)
-        self._note("reset", name, to)
+        await self._run_check(name, check)
+        self._record("reset", name, to)
         return await self.get(name)
 
     async def stats(self, name: str) -> SubscriptionStats:
-        self._note("stats", name)
+        self._record("stats", name)
         return STATS
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
@@ -189,7 +189,7 @@ class ScriptedSubscriptions:
 
 
 class Served(NamedTuple):
-    """A board over scripted subscriptions, with what a test may reach into."""
+    """A node with scripted subscriptions, and the parts of it that a test may access."""
 
     board: HttpNode
     subscriptions: ScriptedSubscriptions
@@ -198,7 +198,7 @@ class Served(NamedTuple):
 
 @asynccontextmanager
 async def subscription_node(data_dir: Path, values: Mapping[str, Any] | None = None) -> AsyncIterator[Served]:
-    """A board whose store `main` has scripted subscriptions, the subscription `s` among them."""
+    """A node whose store `main` has scripted subscriptions, including one named `s`."""
     node, scripted = MemoryNode(FakeClock()), ScriptedSubscriptions()
     scripted.stored["s"] = stored()
     node.store("main").subscriptions = cast("LocalSubscriptions", scripted)

@@ -34,7 +34,9 @@ async def tcp_server(handle: Handler) -> AsyncIterator[int]:
             for handler in handlers:
                 handler.cancel()
             for handler in handlers:
-                with suppress(asyncio.CancelledError, ConnectionError):  # a client may leave at any moment
+                with suppress(
+                    asyncio.CancelledError, ConnectionError
+                ):  # A client may disconnect at any time.
                     await handler
 
 

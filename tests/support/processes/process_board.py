@@ -1,6 +1,6 @@
-"""A board of real processes on a temporary root. A thread plays the boot script and init.
+"""A simulated board that runs real processes on a temporary root. A thread acts as the boot script and init.
 
-Run as a program, this is the real agent with the fake engine, and a gate that does not wait ten seconds.
+As a program, this module runs the real agent with the fake engine, and confirms an update without the usual delay.
 """
 
 from __future__ import annotations

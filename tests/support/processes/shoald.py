@@ -162,12 +162,12 @@ class BlockingNode:
 def running(directory: Path, *names: str) -> Iterator[list[BlockingNode]]:
     """Run one node, or a cluster if several names are given."""
     places = places_on_free_ports(directory, names)
-    boards = [BlockingNode(place, places) for place in places]
+    nodes = [BlockingNode(place, places) for place in places]
     with ExitStack() as stack:
-        for board in boards:
-            stack.callback(board.kill)
-            board.start()
-        yield boards
+        for node in nodes:
+            stack.callback(node.kill)
+            node.start()
+        yield nodes
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Counting over events' data."""
+"""Sums and counts over the data of events."""
 
 from __future__ import annotations
 
@@ -49,5 +49,5 @@ def test_statistics_count_items_those_with_fields_and_field_names() -> None:
     assert aggregation_stats(iter(events)) == AggregationStats(6, 4, 3)
 
 
-def test_it_says_what_it_is() -> None:
+def test_the_implementation_is_reported_as_python() -> None:
     assert (accel_aggregate.is_native(), accel_aggregate.implementation()) == (False, "python")

@@ -86,7 +86,7 @@ def test_many_texts_are_filtered_in_order() -> None:
     assert count_matches([], "*") == 0
 
 
-def test_prefixes_and_suffixes_count_case() -> None:
+def test_prefixes_and_suffixes_are_case_sensitive() -> None:
     assert has_prefix("order-1", "order")
     assert not has_prefix("order-1", "Order")
     assert has_suffix("order-1", "-1")
@@ -108,5 +108,5 @@ def test_a_wildcard_without_stars_is_a_plain_expression() -> None:
     assert wildcard_to_regex("orders-*") == r"orders\-.*"
 
 
-def test_it_says_what_it_is() -> None:
+def test_the_implementation_is_reported_as_python() -> None:
     assert (accel_filter.is_native(), accel_filter.implementation()) == (False, "python")

@@ -65,16 +65,16 @@ def test_a_stream_has_its_partition_by_store_and_id() -> None:
 
 
 @pytest.mark.parametrize("partitions", [0, -1])
-def test_no_partitions_are_refused(partitions: int) -> None:
+def test_fewer_than_one_partition_is_refused(partitions: int) -> None:
     with pytest.raises(ValueError, match="at least 1"):
         partition_hash(b"x", partitions)
 
 
-def test_the_native_one_is_used_where_it_is_importable() -> None:
+def test_the_native_implementation_is_used_if_it_is_importable() -> None:
     assert (accel_hash.is_native(), accel_hash.implementation()) == (True, "native")
 
 
-def test_without_the_package_the_pure_one_gives_the_same() -> None:
+def test_the_pure_implementation_gives_the_same_hashes_without_the_package() -> None:
     program = (
         "import sys; sys.modules['xxhash'] = None\n"
         "from shoal.accel import hash as h\n"

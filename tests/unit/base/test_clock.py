@@ -1,4 +1,4 @@
-"""The machine's clock and its quality; which time an event gets when the clock cannot be believed."""
+"""The machine's clock and its quality, and the timestamp that an event gets when the clock is not trusted."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class TestSystemClock:
         reading = SystemClock().wall()
         assert before <= reading.epoch_us <= time.time_ns() // 1000
 
-    def test_quality_is_what_kernel_and_hardware_say(self) -> None:
+    def test_quality_follows_the_kernel_and_the_hardware_clock(self) -> None:
         reading = SystemClock().wall()
         expected = "ntp" if kernel_synchronised() else "rtc" if has_hardware_clock() else "unknown"
         assert reading.quality == ("unknown" if reading.epoch_us < BUILD_EPOCH_US else expected)
@@ -44,7 +44,7 @@ class TestSystemClock:
             (-1, 0, 0, False),
         ],
     )
-    def test_the_maximum_error_says_whether_the_kernels_clock_is_synchronised(
+    def test_the_maximum_error_decides_whether_the_kernel_clock_is_synchronised(
         self, monkeypatch: pytest.MonkeyPatch, state: int, status: int, error_us: int, *, expected: bool
     ) -> None:
         def adjtimex(reference: Any) -> int:
@@ -90,8 +90,8 @@ def stamp(time_: EventTime, clock: FakeClock, last_us: int) -> int:
     return time_.stamp(clock.wall(), clock.monotonic_ms(), last_us).time_us
 
 
-class TestBelieved:
-    """Readings taken as they are."""
+class TestTrusted:
+    """Clock readings that are used unchanged."""
 
     @pytest.mark.parametrize("quality", ["ntp", "rtc"])
     @pytest.mark.parametrize("last_us", [0, LAST_US])
@@ -104,11 +104,11 @@ class TestBelieved:
     def test_ntp_behind_the_last_event_is_still_the_time(self) -> None:
         assert stamp(EventTime(), FakeClock(LAST_US - HOUR_US), LAST_US) == LAST_US - HOUR_US
 
-    def test_years_without_power_are_no_jump(self) -> None:
+    def test_years_without_power_are_not_a_jump(self) -> None:
         years_us = 5 * 365 * 24 * HOUR_US
         assert stamp(EventTime(), FakeClock(LAST_US + years_us), LAST_US) == LAST_US + years_us
 
-    def test_first_ntp_after_an_unknown_clock_is_no_jump(self) -> None:
+    def test_first_ntp_after_an_unknown_clock_is_not_a_jump(self) -> None:
         clock, event_time = FakeClock(0, "unknown"), EventTime()
         assert stamp(event_time, clock, LAST_US) == LAST_US
         assert not event_time.trusted
@@ -125,7 +125,7 @@ class TestBelieved:
         clock.advance(1000)
         assert stamp(event_time, clock, START_US + apart_us) == START_US + apart_us + 1_000_000
 
-    def test_a_synchronised_clock_that_was_ahead_may_go_back_and_come_again(self) -> None:
+    def test_a_synchronised_clock_that_was_ahead_may_step_back_and_forward_again(self) -> None:
         clock, event_time = FakeClock(), EventTime()
         for ahead_us in (0, -400 * 24 * HOUR_US, 0):
             clock.set_wall(START_US + 500 * 24 * HOUR_US + ahead_us)
@@ -138,8 +138,8 @@ class TestBelieved:
         assert stamp(event_time, clock, START_US) == START_US + JUMP_US
 
 
-class TestNotBelieved:
-    """Readings that may not drag the store."""
+class TestNotTrusted:
+    """Clock readings that must not move the store's time."""
 
     @pytest.mark.parametrize(
         ("reading_us", "quality"),
@@ -182,7 +182,7 @@ class TestNotBelieved:
         assert not event_time.trusted
 
     def test_the_order_does_not_follow_a_jump_ahead_of_synchronised_time(self) -> None:
-        """The clock may be wrong for an hour, and the order could never come back."""
+        """The clock may be wrong only for an hour, but the ordering time can never decrease."""
         clock, event_time = FakeClock(), EventTime()
         stamp(event_time, clock, 0)
         clock.advance(5000)
@@ -215,7 +215,7 @@ class TestNotBelieved:
 
 
 class TestEmptyStore:
-    """Nothing to be dragged from."""
+    """An empty store has no last event to count from."""
 
     @pytest.mark.parametrize(
         ("reading_us", "expected_us"),
@@ -226,7 +226,7 @@ class TestEmptyStore:
             (BUILD_EPOCH_US + LIFETIME_US + 1, BUILD_EPOCH_US),
         ],
     )
-    def test_an_unknown_clock_is_taken_within_reason(self, reading_us: int, expected_us: int) -> None:
+    def test_an_unknown_clock_is_used_if_it_is_plausible(self, reading_us: int, expected_us: int) -> None:
         assert stamp(EventTime(), FakeClock(reading_us, "unknown"), 0) == expected_us
 
     def test_time_then_passes_as_monotonic_time_does(self) -> None:

@@ -1,4 +1,4 @@
-"""Futures whose result comes from elsewhere."""
+"""Helpers that complete a future."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal.base.futures import fail, resolve
 from shoal.errors import NoLeader
 
 
-async def test_an_error_that_nobody_awaits_any_more_is_no_complaint_in_the_log() -> None:
+async def test_an_error_that_nobody_awaits_is_not_logged() -> None:
     loop, complaints = asyncio.get_running_loop(), []
     loop.set_exception_handler(lambda _loop, context: complaints.append(context["message"]))
     future = loop.create_future()
@@ -21,7 +21,7 @@ async def test_an_error_that_nobody_awaits_any_more_is_no_complaint_in_the_log()
     assert complaints == []
 
 
-async def test_who_waits_gets_the_error_and_who_has_gone_does_not_matter() -> None:
+async def test_a_waiter_gets_the_error_and_later_results_are_ignored() -> None:
     future = asyncio.get_running_loop().create_future()
     fail(future, NoLeader("it leads no more"))
     with pytest.raises(NoLeader):

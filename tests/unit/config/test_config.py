@@ -1,4 +1,4 @@
-"""Configuration: where values come from, which win, and what a wrong one says."""
+"""Configuration: the sources of values, their precedence, and the errors for invalid values."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from shoal.errors import ConfigError
 
 SECRET = "correct horse battery"
 
-# Every key: as TOML has it, as text has it, and the value it gives. Each differs from the default.
+# For every key: its TOML form, its text form, and the resulting value. Each differs from the default.
 SAMPLES: dict[str, tuple[str, str, Any]] = {
     "data_dir": ('"/data"', "/data", Path("/data")),
     "listen": ('"0.0.0.0:0"', "0.0.0.0:0", "0.0.0.0:0"),
@@ -95,7 +95,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "discovery.secret": (f'"{SECRET}"', SECRET, SECRET),
     "discovery.secret_file": ('"/secret"', "/secret", Path("/secret")),
 }
-# What a key cannot do without, so that it can be tried alone.
+# The other keys that a key requires, so that each key can be tested separately.
 COMPANIONS: dict[str, dict[str, Any]] = {
     "mode": {"discovery": {"secret": SECRET}},
     "join_token_file": {"mode": "cluster", "tls_dir": "/tls", "discovery": {"secret": SECRET}},
@@ -168,7 +168,7 @@ class TestSources:
             ({"bootstrap_expect": 0}, 0),
         ],
     )
-    def test_who_knows_of_a_cluster_begins_no_other_unless_told_so(
+    def test_a_node_with_seeds_or_a_join_token_bootstraps_only_if_configured_to(
         self, given: dict[str, Any], begins_with: int
     ) -> None:
         values = {"mode": "cluster", "discovery.methods": ["static"], "tls_dir": "tls", **given}
@@ -194,13 +194,13 @@ class TestSources:
         )
         assert config.http == HttpConfig(max_stores=3, heartbeat_ms=5, max_connections=7)
 
-    def test_none_on_the_command_line_is_not_given(self) -> None:
+    def test_none_on_the_command_line_counts_as_unset(self) -> None:
         assert load({"data_dir": None, "discovery": {"secret": None}}, {}, None) == Config()
 
-    def test_an_empty_variable_is_not_given(self) -> None:
+    def test_an_empty_variable_counts_as_unset(self) -> None:
         assert load({}, {"SHOAL_NODE_ID": "", "SHOAL_TIMEOUT_MS": ""}, None) == Config()
 
-    def test_values_of_the_right_type_do_on_the_command_line(self) -> None:
+    def test_typed_values_are_accepted_as_arguments(self) -> None:
         config = load({"data_dir": Path("x"), "timeout_ms": 9, "telemetry_handlers": ()}, {}, None)
         assert (config.data_dir, config.timeout_ms, config.telemetry_handlers) == (Path("x"), 9, ())
 
@@ -210,10 +210,10 @@ class TestSources:
         assert unknown_variables(environ) == ["SHOAL_DATADIR", "SHOAL_PORT"]
 
 
-class TestReferenceKeys:
-    """Every key of the reference's README has one here."""
+class TestAlternativeKeys:
+    """The alternative spellings of keys, such as `id`, `timeout` and `method`."""
 
-    def test_a_configuration_as_the_reference_has_it(self) -> None:
+    def test_a_file_with_alternative_spellings_is_accepted(self) -> None:
         config = load(
             {},
             {},
@@ -254,17 +254,17 @@ class TestReferenceKeys:
 
 
 class TestStores:
-    """The stores to have at start."""
+    """The stores that a node opens at startup."""
 
-    def test_without_any_there_is_main(self) -> None:
+    def test_the_default_store_is_main(self) -> None:
         assert load({}, {}, None).stores == (StoreConfig("main"),)
 
-    def test_the_command_line_chooses_and_keeps_what_the_file_says_of_them(self) -> None:
+    def test_the_command_line_selects_stores_and_keeps_their_settings_from_the_file(self) -> None:
         toml = '[[stores]]\nname = "a"\ntimeout_ms = 7\n[[stores]]\nname = "b"\n'
         stores = load({"store": ["c", "a"]}, {}, toml).stores
         assert stores == (StoreConfig("c"), StoreConfig("a", timeout_ms=7))
 
-    def test_the_environment_names_them_with_commas(self) -> None:
+    def test_the_environment_lists_stores_with_commas(self) -> None:
         assert load({}, {"SHOAL_STORE": "a, b"}, None).stores == (StoreConfig("a"), StoreConfig("b"))
 
     def test_a_store_made_later_has_the_nodes_settings(self) -> None:
@@ -293,19 +293,19 @@ class TestStores:
         assert failure(argv={"store": ["a", "b"], "http": {"max_stores": 1}}).key == "http.max_stores"
 
     @pytest.mark.parametrize("name", ["main", "my_store", "a.b-c", "_x", "A" * 64])
-    def test_names_that_are_fine(self, name: str) -> None:
+    def test_valid_names_are_accepted(self, name: str) -> None:
         assert valid_store_name(name)
 
     @pytest.mark.parametrize("name", ["", ".", "..", "-x", "a/b", "a b", "é", "A" * 65, "a\n", "a\0"])
-    def test_names_that_are_not(self, name: str) -> None:
+    def test_invalid_names_are_refused(self, name: str) -> None:
         assert not valid_store_name(name)
 
 
 class TestErrors:
-    """A wrong value is one line that names the key and says what to write."""
+    """The error for an invalid value is one line that names the key and says what to write."""
 
     @pytest.mark.parametrize(
-        ("toml", "key", "says"),
+        ("toml", "key", "expected_text"),
         [
             ('listn = "a:1"', "listn", "did you mean listen?"),
             ("[storage]\nsegment_byte = 5", "storage.segment_byte", "did you mean storage.segment_bytes?"),
@@ -347,10 +347,12 @@ class TestErrors:
             ("a = " + "[" * 5000, "--config", "TOML"),
         ],
     )
-    def test_in_the_file(self, toml: str, key: str, says: str) -> None:
+    def test_an_error_in_the_file_names_the_key_and_the_remedy(
+        self, toml: str, key: str, expected_text: str
+    ) -> None:
         error = failure(toml=toml)
         assert error.key == key
-        assert says in str(error)
+        assert expected_text in str(error)
 
     def test_in_the_environment_the_variable_is_named(self) -> None:
         assert failure(environ={"SHOAL_STORAGE_COMMIT_ROWS": "many"}).key == "SHOAL_STORAGE_COMMIT_ROWS"
@@ -370,7 +372,7 @@ class TestErrors:
         config = load({"mode": "cluster", "discovery.methods": "none"}, {}, None)
         assert config.discovery.methods == ()
 
-    def test_tls_dir_stands_for_both_files_and_yields_to_them(self) -> None:
+    def test_tls_dir_provides_defaults_for_the_certificate_and_the_key(self) -> None:
         config = load({"tls_dir": "/tls", "http": {"tls_key": "/other.pem"}}, {}, None)
         assert (config.http.tls_cert, config.http.tls_key) == (Path("/tls/cert.pem"), Path("/other.pem"))
 
@@ -392,7 +394,7 @@ def test_any_file_is_read_or_refused_in_one_line(toml: str) -> None:
 
 
 @given(st.sampled_from(CONFIGURATION), st.text(st.characters(exclude_categories=[]), max_size=50))
-def test_any_text_is_taken_or_refused_in_one_line_naming_the_key(key: Any, text: str) -> None:
+def test_any_text_is_accepted_or_refused_in_one_line_naming_the_key(key: Any, text: str) -> None:
     try:
         load({}, {key.variable: text}, None)
     except ConfigError as error:
@@ -400,6 +402,6 @@ def test_any_text_is_taken_or_refused_in_one_line_naming_the_key(key: Any, text:
         assert len(str(error)) < 300
 
 
-def test_a_list_says_that_it_may_be_empty() -> None:
+def test_the_error_for_a_list_mentions_that_it_may_be_empty() -> None:
     with pytest.raises(ConfigError, match="one of multicast, mdns, k8s, static, or none alone"):
         load({"discovery.methods": "carrier-pigeons"}, {}, None)

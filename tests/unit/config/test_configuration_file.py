@@ -1,4 +1,4 @@
-"""`--config FILE`: a file as an editor of any system saves it, under any locale."""
+"""`--config FILE` reads files saved by any system's editor, under any locale."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ ASCII_LOCALE = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     "raw",
     [codecs.BOM_UTF8 + TOML.encode()] + [TOML.replace("\n", end).encode() for end in ("\n", "\r\n", "\r")],
 )
-def test_a_mark_and_any_line_ends_are_taken(tmp_path: Path, raw: bytes) -> None:
+def test_a_byte_order_mark_and_any_line_endings_are_accepted(tmp_path: Path, raw: bytes) -> None:
     (tmp_path / "shoal.toml").write_bytes(raw)
     config = read_config({"config": str(tmp_path / "shoal.toml")}, {})
     assert (config.data_dir, config.storage.commit_rows) == (Path("/srv/küche"), 7)
 
 
 @pytest.mark.parametrize(
-    ("raw", "said"),
+    ("raw", "message"),
     [
         (TOML.encode("utf-16"), "line 1 is UTF-16: save the file as UTF-8"),
         (TOML.encode("cp1252"), "line 1 is not UTF-8; it has the byte 0xFC ('ü' in Windows-1252): save"),
@@ -40,11 +40,11 @@ def test_a_mark_and_any_line_ends_are_taken(tmp_path: Path, raw: bytes) -> None:
         ("data_dir = “/srv”".encode(), "line 1, column 12: Invalid value; found U+201C, left double"),
     ],
 )
-def test_a_mistake_is_named_by_line_and_cause(tmp_path: Path, raw: bytes, said: str) -> None:
+def test_a_mistake_is_named_by_line_and_cause(tmp_path: Path, raw: bytes, message: str) -> None:
     (tmp_path / "shoal.toml").write_bytes(raw)
     with pytest.raises(ConfigError) as caught:
         read_config({"config": str(tmp_path / "shoal.toml")}, {})
-    assert said in str(caught.value)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize("module", ["shoal", "shoal_host.cli"])
@@ -61,10 +61,10 @@ def test_paths_are_utf8_under_an_ascii_locale(tmp_path: Path, module: str) -> No
         cwd=tmp_path,
         capture_output=True,
     )
-    said = ended.stderr.decode()
+    message = ended.stderr.decode()
     assert ended.returncode == 2
-    assert "küche" in said
-    assert "Traceback" not in said
+    assert "küche" in message
+    assert "Traceback" not in message
 
 
 def test_an_embedding_program_is_told_how_to_use_utf8(tmp_path: Path) -> None:

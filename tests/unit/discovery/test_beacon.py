@@ -1,4 +1,4 @@
-"""Beacons: what is signed, what is refused, who is remembered and for how long."""
+"""Beacons: their signature, their validation, and how long discovered peers are remembered."""
 
 from __future__ import annotations
 
@@ -29,22 +29,22 @@ def signed(body: bytes, secret: bytes = SECRET, magic: bytes = MAGIC) -> bytes:
     return magic + hmac.digest(secret, magic + body, "sha256") + body
 
 
-def spoken(node_id: str = "other", boot: int = 1, sequence: int = 1, address: str = "a:1") -> Beacon:
+def beacon_of(node_id: str = "other", boot: int = 1, sequence: int = 1, address: str = "a:1") -> Beacon:
     return Beacon("reef", node_id, (address,), boot, sequence)
 
 
 class TestCodec:
-    """One datagram."""
+    """Encoding and decoding one datagram."""
 
-    def test_a_beacon_comes_back(self) -> None:
+    def test_a_beacon_survives_a_round_trip(self) -> None:
         assert decode(encode(ONE, SECRET), SECRET) == ONE
 
-    def test_the_format_is_the_one_written_down(self) -> None:
+    def test_the_format_is_the_documented_one(self) -> None:
         body = msgspec.msgpack.encode(["reef", "board-1", ["192.0.2.1:4590", "[2001:db8::1]:4590"], 3, 7])
         mac = hmac.new(SECRET, b"SHB1" + body, hashlib.sha256).digest()
         assert encode(ONE, SECRET) == b"SHB1" + mac + body
 
-    def test_the_secret_is_not_in_it(self) -> None:
+    def test_the_secret_is_not_in_the_datagram(self) -> None:
         assert SECRET not in encode(ONE, SECRET)
 
     def test_another_secret_is_refused(self) -> None:
@@ -61,7 +61,9 @@ class TestCodec:
         datagram = encode(ONE, SECRET)
         assert all(decode(datagram[:size], SECRET) is None for size in range(len(datagram)))
 
-    def test_nothing_is_parsed_before_the_signature_holds(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_nothing_is_parsed_before_the_signature_is_verified(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         parsed = []
 
         class Spy:
@@ -90,21 +92,21 @@ class TestCodec:
             b"\x95\xa1\xff\xa1n\x90\x01\x01",
         ],
     )
-    def test_what_a_holder_of_the_secret_should_not_say_is_refused_too(self, body: bytes) -> None:
+    def test_an_invalid_body_is_refused_even_if_signed(self, body: bytes) -> None:
         assert decode(signed(body), SECRET) is None
 
     def test_too_large_is_refused_even_if_signed(self) -> None:
         body = msgspec.msgpack.encode([*msgspec.structs.astuple(ONE), b"x" * DATAGRAM_BYTES_MAX])
         assert decode(signed(body), SECRET) is None
 
-    def test_fields_of_a_later_release_are_passed_over(self) -> None:
+    def test_fields_of_a_later_release_are_ignored(self) -> None:
         body = msgspec.msgpack.encode([*msgspec.structs.astuple(ONE), "new"])
         assert decode(signed(body), SECRET) == ONE
 
     def test_another_format_is_refused(self) -> None:
         assert decode(signed(msgspec.msgpack.encode(ONE), magic=b"SHB2"), SECRET) is None
 
-    def test_the_sender_refuses_what_no_receiver_takes(self) -> None:
+    def test_the_sender_refuses_what_no_receiver_accepts(self) -> None:
         with pytest.raises(ValueError, match="over its limit"):
             encode(msgspec.structs.replace(ONE, addresses=("x" * 120,) * 9), SECRET)
         with pytest.raises(ValueError, match="over its limit"):
@@ -112,57 +114,57 @@ class TestCodec:
 
 
 class TestPeers:
-    """Who was heard of."""
+    """The table of discovered peers."""
 
-    def test_a_new_one_is_told_once(self) -> None:
+    def test_a_new_peer_is_reported_once(self) -> None:
         peers = DiscoveredPeers("me", 1000)
         expected = Peer("reef", "other", ("a:1",), 5)
-        assert peers.receive(spoken(), 5) == expected
-        assert peers.receive(spoken(sequence=2), 6) is None
+        assert peers.receive(beacon_of(), 5) == expected
+        assert peers.receive(beacon_of(sequence=2), 6) is None
         assert peers.alive(6) == [msgspec.structs.replace(expected, last_seen_ms=6)]
 
-    def test_oneself_is_not_a_peer(self) -> None:
+    def test_a_node_is_not_its_own_peer(self) -> None:
         peers = DiscoveredPeers("me", 1000)
-        assert peers.receive(spoken("me"), 0) is None
+        assert peers.receive(beacon_of("me"), 0) is None
         assert peers.alive(0) == []
 
     def test_a_replay_changes_nothing(self) -> None:
         peers = DiscoveredPeers("me", 1000)
-        peers.receive(spoken(boot=2, sequence=9, address="new:1"), 0)
+        peers.receive(beacon_of(boot=2, sequence=9, address="new:1"), 0)
         for boot, sequence in ((2, 9), (2, 8), (1, 100)):
-            assert peers.receive(spoken(boot=boot, sequence=sequence, address="old:1"), 500) is None
+            assert peers.receive(beacon_of(boot=boot, sequence=sequence, address="old:1"), 500) is None
         assert [(peer.addresses, peer.last_seen_ms) for peer in peers.alive(500)] == [(("new:1",), 0)]
 
-    def test_a_replay_does_not_bring_a_dead_one_back(self) -> None:
+    def test_a_replay_does_not_revive_an_expired_peer(self) -> None:
         peers = DiscoveredPeers("me", 1000)
-        peers.receive(spoken(), 0)
+        peers.receive(beacon_of(), 0)
         assert peers.alive(1001) == []
-        assert peers.receive(spoken(), 1001) is None
+        assert peers.receive(beacon_of(), 1001) is None
         assert peers.alive(1001) == []
 
     def test_a_restart_counts_from_its_new_boot(self) -> None:
         peers = DiscoveredPeers("me", 1000)
-        peers.receive(spoken(boot=1, sequence=100), 0)
-        assert peers.receive(spoken(boot=2, sequence=1, address="b:1"), 1) is not None
+        peers.receive(beacon_of(boot=1, sequence=100), 0)
+        assert peers.receive(beacon_of(boot=2, sequence=1, address="b:1"), 1) is not None
 
-    def test_one_that_comes_back_is_told_again(self) -> None:
+    def test_a_peer_that_returns_is_reported_again(self) -> None:
         peers = DiscoveredPeers("me", 1000)
-        peers.receive(spoken(sequence=1), 0)
-        assert peers.receive(spoken(sequence=2), 5000) is not None
+        peers.receive(beacon_of(sequence=1), 0)
+        assert peers.receive(beacon_of(sequence=2), 5000) is not None
 
-    def test_they_expire_one_by_one(self) -> None:
+    def test_peers_expire_individually(self) -> None:
         peers = DiscoveredPeers("me", 1000)
-        peers.receive(spoken("b"), 0)
-        peers.receive(spoken("a"), 600)
+        peers.receive(beacon_of("b"), 0)
+        peers.receive(beacon_of("a"), 600)
         assert [peer.node_id for peer in peers.alive(1000)] == ["a", "b"]
         assert [peer.node_id for peer in peers.alive(1001)] == ["a"]
 
-    def test_memory_stays_flat_and_the_silent_make_room(self) -> None:
+    def test_the_table_is_bounded_and_silent_peers_are_evicted(self) -> None:
         peers = DiscoveredPeers("me", 1000)
         for number in range(NODES_MAX + 50):
-            peers.receive(spoken(f"n{number}"), 0)
+            peers.receive(beacon_of(f"n{number}"), 0)
         assert len(peers.alive(0)) == NODES_MAX
-        peers.receive(spoken("n0", sequence=2), 900)
-        assert peers.receive(spoken("late"), 1500) is not None
+        peers.receive(beacon_of("n0", sequence=2), 900)
+        assert peers.receive(beacon_of("late"), 1500) is not None
         assert {"n0", "late"} <= {peer.node_id for peer in peers.alive(1500)}
         assert len(peers._seen) == NODES_MAX

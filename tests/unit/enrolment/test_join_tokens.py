@@ -1,4 +1,4 @@
-"""Join tokens: what their text is worth, what is kept, and how their life ends."""
+"""Join tokens: their text format, what is stored of them, and how they expire."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TEXT = TokenText(bytes(range(32)), bytes(range(100, 116)))
 KEY, OTHER_KEY = b"k" * 32, b"o" * 32
 
 
-def test_what_is_written_is_read() -> None:
+def test_a_token_survives_a_round_trip() -> None:
     text = write_token(TEXT)
     assert text.isascii()
     assert len(text) < 100
@@ -41,7 +41,7 @@ def test_a_mistyped_letter_is_noticed_and_the_error_does_not_show_the_token(plac
     "text",
     ["", "shoaljoin-1-", write_token(TEXT)[:-4], "shoal_" + "0" * 64, "ä", "shoaljoin-1-" + "A" * 9999],
 )
-def test_what_is_no_token_is_told_apart(text: str) -> None:
+def test_text_that_is_not_a_token_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="shoal ca join-tokens create"):
         read_token(text)
 
@@ -78,7 +78,7 @@ def test_a_used_token_is_good_for_the_same_key_of_the_same_node_alone(tmp_path: 
         assert caught.value.reason == "used-token"
 
 
-def test_of_many_keys_at_once_one_gets_the_token(tmp_path: Path) -> None:
+def test_only_one_of_many_concurrent_keys_redeems_a_token(tmp_path: Path) -> None:
     secret, _ = JoinTokens(tmp_path).add(created_us=0)
 
     def redeem(number: int) -> bool:
@@ -98,11 +98,11 @@ def test_tokens_made_at_once_are_all_kept(tmp_path: Path) -> None:
     assert len(JoinTokens(tmp_path).tokens()) == 16
 
 
-def test_a_life_is_never_longer_than_it_was_to_be_and_restarts_only_shorten_it(tmp_path: Path) -> None:
+def test_a_token_never_outlives_its_lifetime_and_restarts_only_shorten_it(tmp_path: Path) -> None:
     tokens = JoinTokens(tmp_path)
     secret, _ = tokens.add(lifetime_s=300, created_us=0)
     for _ in range(4):
-        JoinTokens(tmp_path).age(60, None)  # at the start of whoever answers, and each minute from then on
+        JoinTokens(tmp_path).age(60, None)  # The signer does this at startup and then every minute.
         tokens.find(secret, None)
     tokens.age(60, None)
     with pytest.raises(EnrolmentRefused):
@@ -122,7 +122,7 @@ def test_a_used_token_expires_too(tmp_path: Path, used: bool) -> None:
         tokens.redeem(secret, "board", KEY, None)
 
 
-def test_a_right_clock_ends_a_life_a_clock_that_went_back_does_not_lengthen_it(tmp_path: Path) -> None:
+def test_a_correct_clock_expires_a_token_and_a_clock_set_back_does_not_extend_it(tmp_path: Path) -> None:
     tokens = JoinTokens(tmp_path)
     secret, _ = tokens.add(lifetime_s=300, created_us=1_000_000_000)
     tokens.find(secret, 0)
@@ -149,7 +149,7 @@ def test_a_revoked_token_is_gone(tmp_path: Path) -> None:
         tokens.revoke(made.id)
 
 
-def test_there_are_not_any_number_of_tokens(tmp_path: Path) -> None:
+def test_the_number_of_tokens_is_limited(tmp_path: Path) -> None:
     tokens = JoinTokens(tmp_path)
     for _ in range(TOKENS_MAX):
         tokens.add(created_us=0)
@@ -181,7 +181,7 @@ def test_a_file_that_cannot_be_used_lets_nobody_in_and_is_not_overwritten(
     assert tokens.path.read_bytes() == content
 
 
-def test_where_nothing_can_be_written_nobody_is_let_in(
+def test_a_token_cannot_be_redeemed_if_the_file_cannot_be_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tokens = JoinTokens(tmp_path)

@@ -1,4 +1,4 @@
-"""An authority on disk and its replacement, and keys that are renewed in place: also when power is cut between."""
+"""A certificate authority on disk, its rotation, and the renewal of node keys, including power cuts."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class TestBundle:
         assert cluster_of(self.both) == "reef"
 
     @pytest.mark.parametrize("signer", [OLD, NEW], ids=["old", "new"])
-    def test_what_either_signed_is_taken(self, signer: authority.Authority) -> None:
+    def test_a_certificate_from_either_authority_is_accepted(self, signer: authority.Authority) -> None:
         certificate = sign(signer, make_request("board", make_key()), "reef", "board")
         check_issued(certificate, self.both)
         other = NEW if signer is OLD else OLD
@@ -54,11 +54,11 @@ class TestBundle:
     @pytest.mark.parametrize(
         "pem", [b"", b"noise", OLD.key, OLD.certificate * 5], ids=["none", "noise", "key", "many"]
     )
-    def test_what_is_no_authority_is_refused(self, pem: bytes) -> None:
+    def test_an_invalid_bundle_is_refused(self, pem: bytes) -> None:
         with pytest.raises(CertificateError):
             roots(pem)
 
-    def test_a_key_of_none_of_them_is_refused(self) -> None:
+    def test_a_key_that_belongs_to_no_authority_is_refused(self) -> None:
         with pytest.raises(CertificateError, match="belongs to none"):
             root_of_key(self.both, make_key())
 
@@ -66,7 +66,7 @@ class TestBundle:
 class TestVouching:
     """A statement signed with the authority's key."""
 
-    def test_it_holds_for_this_statement_and_this_authority_alone(self) -> None:
+    def test_a_signature_is_valid_only_for_its_statement_and_authority(self) -> None:
         signature = vouch(OLD, b"statement")
         check_vouched(OLD.certificate, b"statement", signature)
         for root, statement, signed in (
@@ -90,13 +90,13 @@ class TestOnDisk:
         with pytest.raises(ConfigError, match="another directory"):
             create_authority(tmp_path / "ca", "reef")
 
-    def test_a_directory_without_one_says_how_to_make_it(self, tmp_path: Path) -> None:
+    def test_the_error_for_a_missing_authority_says_how_to_create_one(self, tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="shoal ca init"):
             load_authority(tmp_path)
 
     @pytest.mark.parametrize("name", [CA_FILE, CA_KEY_FILE])
     @pytest.mark.parametrize("content", [b"", b"noise", NEW.certificate, NEW.key])
-    def test_files_that_do_not_fit_are_refused(self, tmp_path: Path, name: str, content: bytes) -> None:
+    def test_mismatched_files_are_refused(self, tmp_path: Path, name: str, content: bytes) -> None:
         create_authority(tmp_path, "reef")
         (tmp_path / name).write_bytes(content)
         with pytest.raises(ConfigError, match="cannot be used"):
@@ -111,9 +111,9 @@ class TestOnDisk:
 
 
 class TestRotation:
-    """begin, switch, finish."""
+    """The rotation steps: begin, switch and finish."""
 
-    def test_the_steps_trust_and_sign_as_they_say(self, tmp_path: Path) -> None:
+    def test_each_step_trusts_and_signs_with_the_right_authorities(self, tmp_path: Path) -> None:
         old = create_authority(tmp_path, "reef").signing
         begun = rotate(tmp_path, "begin")
         assert begun.signing == old
@@ -127,7 +127,7 @@ class TestRotation:
         assert finished.cluster_id == "reef"
         assert finished.next_step == "begin"
 
-    def test_another_step_than_the_due_one_is_refused_and_changes_nothing(self, tmp_path: Path) -> None:
+    def test_a_step_out_of_order_is_refused_and_changes_nothing(self, tmp_path: Path) -> None:
         create_authority(tmp_path, "reef")
         for due in ("begin", "switch", "finish"):
             before = {path: path.read_bytes() for path in tmp_path.iterdir()}
@@ -137,7 +137,7 @@ class TestRotation:
             assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
             rotate(tmp_path, due)
 
-    def test_a_step_that_power_cut_short_is_taken_again(
+    def test_a_step_interrupted_by_a_power_cut_can_be_repeated(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         made = create_authority(tmp_path, "reef")
@@ -147,7 +147,7 @@ class TestRotation:
         def cut(*arguments: object, **options: object) -> None:
             if not next(writes):
                 raise OSError("power cut")
-            real(*arguments, **options)  # type: ignore[arg-type] # as they came
+            real(*arguments, **options)  # type: ignore[arg-type]
 
         with monkeypatch.context() as patch, pytest.raises(OSError, match="power cut"):
             patch.setattr(authority, "write_durably", cut)
@@ -159,7 +159,7 @@ class TestRotation:
 
 
 class TestRenewal:
-    """A node's key that is replaced beside the old one."""
+    """Renewing a node's key. The new key is first written next to the old one."""
 
     def test_a_new_key_takes_the_place_of_the_old_one(self, tmp_path: Path) -> None:
         issue(OLD, "board", tmp_path)
@@ -177,10 +177,10 @@ class TestRenewal:
         assert load_identity(tmp_path).key_hash == first.key_hash
 
     @pytest.mark.parametrize("writes", range(4))
-    def test_power_may_be_cut_at_any_moment(
+    def test_power_may_be_cut_at_any_step(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, writes: int
     ) -> None:
-        """Key, authorities, certificate, then the rename: after each the node starts, with one key or the other."""
+        """The node can start after each step (key, authorities, certificate, rename), with the old or the new key."""
         issue(OLD, "board", tmp_path)
         first = load_identity(tmp_path).key_hash
         left = [writes]
@@ -209,16 +209,14 @@ class TestRenewal:
 
     @pytest.mark.parametrize("name", [CA_FILE, CERTIFICATE_FILE, KEY_FILE])
     @pytest.mark.parametrize("content", [b"", b"noise", NEW.certificate, NEW.key])
-    def test_files_that_do_not_fit_together_are_no_identity(
-        self, tmp_path: Path, name: str, content: bytes
-    ) -> None:
+    def test_mismatched_identity_files_are_refused(self, tmp_path: Path, name: str, content: bytes) -> None:
         issue(OLD, "board", tmp_path)
         (tmp_path / name).write_bytes(content)
         with pytest.raises(ConfigError, match="enrol it again"):
             load_identity(tmp_path)
 
 
-def test_a_fingerprint_tells_authorities_of_one_name_apart() -> None:
+def test_a_fingerprint_distinguishes_authorities_with_the_same_name() -> None:
     certificate = sign(OLD, make_request("board", make_key()), "reef", "board")
     assert len(fingerprint(certificate)) == 32
     assert fingerprint(OLD.certificate) != fingerprint(NEW.certificate)

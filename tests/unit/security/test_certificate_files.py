@@ -1,4 +1,4 @@
-"""Certificates as an editor of any system saves them: taken, or refused with the cause."""
+"""Certificate files saved by any system's editor are accepted, or refused with the cause."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_an_authority_is_read_however_it_is_saved(authority: Path, tmp_path: Pat
 
 
 @pytest.mark.parametrize("text", ["", "nothing\n"])
-def test_a_file_without_authorities_does_not_mean_those_of_the_machine(tmp_path: Path, text: str) -> None:
+def test_a_file_without_authorities_does_not_fall_back_to_the_system_ones(tmp_path: Path, text: str) -> None:
     (tmp_path / "ca.pem").write_text(text)
     with pytest.raises(ConfigError, match="no PEM certificates"):
         trusting(tmp_path / "ca.pem")

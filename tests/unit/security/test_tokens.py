@@ -1,4 +1,4 @@
-"""The token file: what is kept, what is not, and what happens when somebody else writes it."""
+"""The token file: what it stores, and what happens when another process writes it."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_each_role_includes_the_ones_before_it(own: str) -> None:
     assert [role for role in ROLES if token.grants(role)] == list(ROLES[: ROLES.index(token.role) + 1])
 
 
-def test_a_change_by_somebody_else_is_seen(tmp_path: Path) -> None:
+def test_a_change_by_another_process_is_seen(tmp_path: Path) -> None:
     """The server holds one TokenFile, `shoal tokens` another."""
     server, cli = TokenFile(tmp_path), TokenFile(tmp_path)
     assert server.tokens() == ()
@@ -83,7 +83,7 @@ def test_an_unchanged_file_is_read_once(tmp_path: Path) -> None:
     assert file.tokens() is file.tokens()
 
 
-def test_removing_what_is_not_there_says_so(tmp_path: Path) -> None:
+def test_removing_an_unknown_token_raises_not_found(tmp_path: Path) -> None:
     file = TokenFile(tmp_path)
     file.add("read")
     with pytest.raises(NotFound):
@@ -104,7 +104,9 @@ def test_removing_what_is_not_there_says_so(tmp_path: Path) -> None:
         b'{"format":1,"tokens":[{"id":"a","sha256":"b","role":"read","extra":1}]}',
     ],
 )
-def test_a_file_that_cannot_be_used_is_an_error_not_an_open_door(tmp_path: Path, content: bytes) -> None:
+def test_an_unusable_file_is_an_error_and_does_not_disable_authentication(
+    tmp_path: Path, content: bytes
+) -> None:
     """Otherwise a torn file would read as "no tokens", which lets everybody in."""
     file = TokenFile(tmp_path)
     file.add("read")
@@ -179,7 +181,7 @@ def test_a_change_is_on_the_disk_when_it_returns(tmp_path: Path, monkeypatch: py
     assert steps == ["file", "rename", "directory"]
 
 
-def test_a_token_is_needed_from_the_first_one_on(tmp_path: Path) -> None:
+def test_tokens_are_required_once_the_first_one_is_created(tmp_path: Path) -> None:
     file = TokenFile(tmp_path)
     assert not file.guards()
     file.add("read")
@@ -189,7 +191,7 @@ def test_a_token_is_needed_from_the_first_one_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("text", ["a\nb", "a\0b", "t\u00f6ken", "\udcff"])
-def test_what_no_header_can_carry_is_no_token(text: str) -> None:
+def test_a_token_that_cannot_be_sent_in_a_header_is_refused(text: str) -> None:
     with pytest.raises(ConfigError, match="cannot be sent"):
         check_sendable(text)
     with pytest.raises(ConfigError, match="cannot be sent"):

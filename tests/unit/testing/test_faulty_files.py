@@ -1,4 +1,4 @@
-"""The faulty disk is the real one except for what it was told."""
+"""The faulty disk behaves like the real one, except for the configured faults."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from shoal.testing.faulty_files import CALLS, DiskFaults, FaultFile, FaultyFiles
 
 
 class Disk:
-    """A faulty disk whose faults and waiting are the test's."""
+    """A faulty disk whose faults the test sets, and whose sleeps are recorded."""
 
     def __init__(self, directory: Path) -> None:
         self.faults = DiskFaults()
@@ -49,7 +49,7 @@ def test_without_faults_everything_works(disk, call) -> None:
 
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize("error", ["ENOSPC", "EIO"])
-def test_a_call_fails_as_told_and_does_nothing(disk, call, error) -> None:
+def test_a_call_fails_with_the_configured_error_and_has_no_effect(disk, call, error) -> None:
     disk.faults = DiskFaults(fails={call: error})
     with pytest.raises(OSError) as caught:
         attempt(disk, call)
@@ -60,7 +60,7 @@ def test_a_call_fails_as_told_and_does_nothing(disk, call, error) -> None:
         attempt(disk, other)
 
 
-def test_what_is_told_must_be_known() -> None:
+def test_unknown_calls_and_errors_are_refused() -> None:
     with pytest.raises(ValueError, match="'unlink' is not one of create"):
         DiskFaults(fails={"unlink": "EIO"})
     with pytest.raises(ValueError, match="'EPERM' is not one of"):
@@ -75,7 +75,7 @@ def test_each_sync_takes_longer(disk) -> None:
     assert disk.slept == [0.03, 0.03]
 
 
-def test_a_stall_comes_once(disk) -> None:
+def test_a_stall_happens_once(disk) -> None:
     disk.faults = DiskFaults(stall=1, stall_ms=3000)
     attempt(disk, "sync_data")
     attempt(disk, "sync_data")
@@ -85,7 +85,7 @@ def test_a_stall_comes_once(disk) -> None:
     assert disk.slept == [3.0, 1.0]
 
 
-def test_a_full_disk_has_no_room_but_takes_what_was_allocated(disk) -> None:
+def test_a_full_disk_accepts_writes_only_to_allocated_space(disk) -> None:
     attempt(disk, "allocate")
     disk.faults = DiskFaults(full=True)
     attempt(disk, "allocate")
@@ -101,7 +101,7 @@ def test_a_full_disk_has_no_room_but_takes_what_was_allocated(disk) -> None:
     attempt(disk, "create")
 
 
-def test_faults_come_from_a_file_that_is_looked_at_again(tmp_path) -> None:
+def test_the_fault_file_is_read_again_after_it_changes(tmp_path) -> None:
     file = FaultFile(tmp_path / "faults.json")
     assert file() == DiskFaults()
     for faults in (DiskFaults(full=True), DiskFaults(fails={"write": "EIO"}, stall=3), DiskFaults()):
@@ -112,7 +112,7 @@ def test_faults_come_from_a_file_that_is_looked_at_again(tmp_path) -> None:
     assert file() == DiskFaults()
 
 
-def test_a_file_that_makes_no_sense_is_refused(tmp_path) -> None:
+def test_an_invalid_fault_file_is_refused(tmp_path) -> None:
     path = tmp_path / "faults.json"
     path.write_text('{"slow": 1}')
     with pytest.raises(msgspec.ValidationError, match="slow"):

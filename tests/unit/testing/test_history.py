@@ -24,8 +24,8 @@ B = ("b", 1, 2)
 C = ("c", 2, 3)
 
 
-def violations(judge, operations, final):
-    return judge(History(operations, final))
+def violations(checker, operations, final):
+    return checker(History(operations, final))
 
 
 def test_a_history_without_faults_is_clean() -> None:
@@ -57,23 +57,23 @@ def test_an_acknowledged_event_that_is_gone_is_lost() -> None:
         (Placed("t", "a", "x", 0, 1), "stream_id 's', is stream_id 't' now"),
     ],
 )
-def test_an_acknowledged_event_stays_where_and_what_it_was(kept, what) -> None:
+def test_an_acknowledged_event_keeps_its_place_and_content(kept, what) -> None:
     (found,) = violations(check_kept, [append(1, 0, 10, A)], [kept])
     assert what in found
 
 
-def test_two_acks_of_one_event_say_the_same() -> None:
+def test_two_acks_of_one_event_must_agree() -> None:
     repeat = append(2, 20, 30, ("a", 1, 2))
     (found,) = violations(check_kept, [append(1, 0, 10, A), repeat], stored(A))
     assert "by the ack of #2" in found
 
 
-def test_no_event_is_there_twice() -> None:
+def test_no_event_is_stored_twice() -> None:
     (found,) = violations(check_unique, [append(1, 0, 10, A)], stored(A, ("a", 1, 2)))
     assert "event a is there 2 times, sent by #1" in found
 
 
-def test_an_unknown_one_may_be_there_once() -> None:
+def test_an_append_with_unknown_outcome_may_be_stored_once() -> None:
     unknown = append(1, 0, None, ("a",), outcome="unknown")
     assert violations(check_unique, [unknown], []) == []
     assert violations(check_unique, [unknown], stored(A)) == []
@@ -96,13 +96,13 @@ def test_an_event_that_nobody_sent_is_found() -> None:
     assert "event a at position 1 was never sent" in found
 
 
-def test_an_unknown_one_has_the_content_that_was_sent() -> None:
+def test_an_append_with_unknown_outcome_has_the_content_that_was_sent() -> None:
     final = [Placed("s", "a", "other", 0, 1)]
     (found,) = violations(check_unique, [append(1, 0, None, ("a",), outcome="unknown")], final)
     assert "other content" in found
 
 
-def test_an_append_is_there_as_a_whole_or_not_at_all() -> None:
+def test_an_append_is_atomic() -> None:
     (found,) = violations(check_unique, [append(1, 0, None, ("a",), ("b",), outcome="unknown")], stored(A))
     assert "only 1 of 2 events of #1" in found
 
@@ -141,7 +141,7 @@ def test_positions_grow_in_the_order_of_acks() -> None:
     assert violations(check_order, together, stored(A, B)) == []
 
 
-def test_an_unknown_one_cannot_go_before_what_was_complete_before_it_began() -> None:
+def test_an_append_with_unknown_outcome_cannot_precede_an_earlier_completed_one() -> None:
     operations = [append(1, 0, 10, B), append(2, 20, None, ("a",), outcome="unknown")]
     assert violations(check_order, operations, stored(A, B)) != []
 
@@ -155,7 +155,7 @@ def test_a_repeated_append_counts_from_its_first_try() -> None:
     assert violations(check, operations, stored(A, B)) == []
 
 
-def test_an_append_stands_behind_the_version_it_expected() -> None:
+def test_an_append_directly_follows_its_expected_version() -> None:
     at_two = append(1, 0, 10, B, expected_version=2)
     (found,) = violations(check_expected, [at_two], stored(A, B))
     assert "expected version 2, but is stored at version 1" in found
@@ -163,14 +163,14 @@ def test_an_append_stands_behind_the_version_it_expected() -> None:
     assert violations(check_expected, [append(1, 0, 10, A, expected_version=-4)], stored(A)) != []
 
 
-def test_a_read_returns_what_is_there() -> None:
+def test_a_read_returns_only_stored_events() -> None:
     wrong = read(1, 0, 10, 1, A, ("z", 1, 2), consistency="local")
     (found,) = violations(check_reads, [wrong], stored(A, B))
     assert "#1 of c1" in found
     assert "event z" in found
 
 
-def test_a_read_has_no_hole() -> None:
+def test_a_read_has_no_gap() -> None:
     assert violations(check_reads, [read_all(1, 0, 10, 3, A, C)], stored(A, B, C)) != []
     assert violations(check_reads, [read_all(1, 0, 10, 3, A)], stored(A, B, C)) == []
     assert violations(check_reads, [read_all(1, 0, 10, 3)], stored(A, B, C)) != []
@@ -196,19 +196,19 @@ def test_what_was_acknowledged_is_seen(observe) -> None:
     assert violations(check_linearizable, [append(1, 0, 10, A), earlier], stored(A)) == []
 
 
-def test_a_local_read_may_be_old() -> None:
+def test_a_local_read_may_be_stale() -> None:
     stale = read_all(2, 20, 30, 0, consistency="local")
     assert violations(check_linearizable, [append(1, 0, 10, A), stale], stored(A)) == []
 
 
 @pytest.mark.parametrize("early", [read(1, 0, 10, 0, A), read_all(1, 0, 10, 1, A), conflict(1, 0, 10, 0)])
-def test_nothing_is_seen_before_it_began(early) -> None:
+def test_no_event_is_seen_before_its_append_began(early) -> None:
     (found,) = violations(check_linearizable, [early, append(2, 20, 30, A)], stored(A))
     assert "#1 of c1" in found
     assert "#2 of c2" in found
 
 
-def test_reads_do_not_go_back() -> None:
+def test_reads_are_monotonic() -> None:
     unknown = append(1, 0, None, ("a",), outcome="unknown")
     newer, older = read_all(2, 10, 20, 1, A), read_all(3, 30, 40, 0)
     (found,) = violations(check_linearizable, [unknown, newer, older], stored(A))
@@ -219,7 +219,7 @@ def test_reads_do_not_go_back() -> None:
 
 
 def test_reads_of_two_streams_agree_on_one_order() -> None:
-    """Who has seen position 2 in one stream has passed position 1 in the other."""
+    """After a read has seen position 2 in one stream, later reads must see position 1 in the other."""
     unknown = [
         append(1, 0, None, ("a",), outcome="unknown", stream_id="s"),
         append(2, 0, None, ("b",), outcome="unknown", stream_id="t"),
@@ -230,7 +230,7 @@ def test_reads_of_two_streams_agree_on_one_order() -> None:
     assert found.startswith("#3 of c3")
 
 
-def test_a_conflict_tells_a_version_that_was_there_meanwhile() -> None:
+def test_a_conflict_reports_a_version_that_the_stream_had_during_the_call() -> None:
     operations = [append(1, 0, 10, A), append(2, 20, 30, B)]
     for actual, begin, end, clean in (
         (0, 12, 15, True),
@@ -243,7 +243,7 @@ def test_a_conflict_tells_a_version_that_was_there_meanwhile() -> None:
         assert (found == []) is clean, (actual, begin, end, found)
 
 
-def test_what_a_deletion_may_have_taken_is_not_lost() -> None:
+def test_events_that_a_deletion_may_have_removed_are_not_reported_as_lost() -> None:
     deleted = [append(1, 0, 10, A), delete(2, 20, 30), append(3, 40, 50, B)]
     assert violations(check, deleted, stored(B)) == []
     found = violations(check, [delete(1, 0, 10), append(2, 20, 30, A)], [])
@@ -256,7 +256,7 @@ def test_a_batch_is_placed_from_its_last_position() -> None:
     assert [(event.version, event.position) for event in placed(sent, 3, 9)] == [(3, 8), (4, 9)]
 
 
-def test_only_so_many_violations_of_a_kind_are_told() -> None:
+def test_the_number_of_reported_violations_of_a_kind_is_limited() -> None:
     operations = [append(n, n * 10, n * 10 + 5, (f"e{n}", n, n + 1)) for n in range(500)]
     found = check(History(operations, []))
     assert len(found) == 21
@@ -269,7 +269,7 @@ def test_operations_are_read_back_as_they_were_written() -> None:
 
 
 @pytest.mark.soak
-def test_tens_of_thousands_of_operations_are_judged_in_seconds() -> None:
+def test_tens_of_thousands_of_operations_are_checked_in_seconds() -> None:
     import random
 
     history = TrueStore(random.Random(1)).run(30_000)

@@ -1,4 +1,4 @@
-"""Histories of a true run are clean whatever the delays; each kind of damage to them is found."""
+"""Histories of a correct store pass the checks with any delays, and each kind of damage to them is found."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.fixtures.histories import TrueStore
 
 
 @given(st.integers(0, 2**32), st.integers(0, 60))
-def test_a_true_run_is_clean(seed, count) -> None:
+def test_a_run_of_a_correct_store_is_clean(seed, count) -> None:
     assert check(TrueStore(random.Random(seed)).run(count)) == []
 
 
@@ -26,7 +26,7 @@ def lose(history, rng):
 
 
 def double(history, rng):
-    """An event is there again at the end."""
+    """An event is stored again at the end."""
     twin = rng.choice(history.final)
     version = max(history.streams[twin.stream_id]) + 1
     again = replace(twin, version=version, position=len(history.final) + 1)
@@ -34,7 +34,7 @@ def double(history, rng):
 
 
 def alter(history, rng):
-    """An event has another content."""
+    """An event has different content."""
     number = rng.randrange(len(history.final))
     final = list(history.final)
     final[number] = replace(final[number], content="other")
@@ -42,7 +42,7 @@ def alter(history, rng):
 
 
 def apply_refused(history, rng):
-    """What was answered as not applied is there."""
+    """An append that was reported as not applied is stored."""
     refused = rng.choice([op for op in history.appends if op.outcome == "not-applied"])
     event = refused.events[0]
     version = max(history.streams.get(event.stream_id, {-1: None})) + 1
@@ -72,7 +72,7 @@ def reordered_acks(history, rng):
 
 
 def stale_read(history, rng):
-    """A linearizable read of all began only after a later append was acknowledged."""
+    """A linearizable read of all streams misses an append that was acknowledged before it began."""
     seen = rng.choice([op for op in history.operations if op.kind == "read_all"])
     later = [op for op in history.appends if op.applied and op.position > seen.position]
     assume(later)
@@ -82,7 +82,7 @@ def stale_read(history, rng):
 
 
 def early_read(history, rng):
-    """A read ended before what it saw began."""
+    """A read ended before the append of an event that it returned began."""
     seen = rng.choice([op for op in history.operations if op.kind == "read" and op.version >= 0])
     event = history.streams[seen.stream_id][seen.version]
     begun = history.sent[event.event_id].first.invoked_us
@@ -99,7 +99,7 @@ def holed_read(history, rng):
 
 
 def unjustified_conflict(history, rng):
-    """A conflict told a version that the stream never had meanwhile."""
+    """A conflict reported a version that the stream never had during the call."""
     refused = rng.choice([op for op in history.operations if op.conflict])
     wrong = replace(refused, version=refused.version + 1_000)
     return History([wrong if op is refused else op for op in history.operations], history.final)
@@ -113,7 +113,7 @@ def forget_a_position(history, rng):
 
 
 def misplace(history, rng):
-    """An append stands elsewhere than behind the version it expected."""
+    """An append does not directly follow its expected version."""
     held = [op for op in history.appends if op.outcome != "not-applied" and op.expected_version >= -1]
     one = rng.choice([op for op in held if op.events[0].event_id in history.by_id])
     wrong = replace(one, expected_version=one.expected_version + 1)
@@ -143,6 +143,6 @@ def test_damage_is_found(mutate, seed) -> None:
     history = TrueStore(rng).run(80)
     try:
         damaged = mutate(history, rng)
-    except (IndexError, ValueError):  # nothing of that kind in this run
+    except (IndexError, ValueError):  # This run has no operation of that kind.
         assume(False)
     assert check(damaged) != []

@@ -1,4 +1,4 @@
-"""The power-cut disk: what was synced is found again, anything else may be lost, torn or out of order."""
+"""The power-cut disk: synced data survives, and anything else may be lost, torn or reordered."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def final_images(disk: PowerCutDisk, count: int = 60) -> Iterator[Image]:
 
 
 def contents(disk: PowerCutDisk, name: str, count: int = 60) -> set[bytes | None]:
-    """What a file holds in the images of the log's end; None where it is missing."""
+    """The contents of a file in the images at the end of the log, with None for a missing file."""
     found = set()
     for image in final_images(disk, count):
         path = image.path / name
@@ -53,7 +53,7 @@ def contents(disk: PowerCutDisk, name: str, count: int = 60) -> set[bytes | None
 
 
 def names(disk: PowerCutDisk) -> set[tuple[str, ...]]:
-    """Which files there are in the images of the log's end."""
+    """The sets of file names in the images at the end of the log."""
     return {
         tuple(sorted(str(path.relative_to(image.path)) for path in image.path.rglob("*") if path.is_file()))
         for image in final_images(disk)
@@ -61,7 +61,7 @@ def names(disk: PowerCutDisk) -> set[tuple[str, ...]]:
 
 
 def settled_file(disk: PowerCutDisk, name: str, data: bytes) -> int:
-    """A file of which everything is durable."""
+    """Create a file whose name and content are durable."""
     fd = disk.files.create(disk.root / name)
     disk.files.write(fd, data, 0)
     disk.files.sync_data(fd)
@@ -129,7 +129,7 @@ def test_an_allocation_and_a_truncation_may_be_lost(disk: PowerCutDisk) -> None:
     assert contents(disk, "f") == {A[:7]}
 
 
-def test_allocating_less_than_there_is_changes_nothing(disk: PowerCutDisk) -> None:
+def test_allocating_less_than_the_file_size_changes_nothing(disk: PowerCutDisk) -> None:
     fd = settled_file(disk, "f", A)
     disk.files.allocate(fd, 1)
     assert contents(disk, "f") == {A}
@@ -183,7 +183,7 @@ def test_a_rename_is_all_or_nothing(disk: PowerCutDisk) -> None:
     assert contents(disk, "new") == {None}
 
 
-def test_a_rename_can_come_before_the_bytes(disk: PowerCutDisk) -> None:
+def test_a_rename_can_be_durable_before_the_content(disk: PowerCutDisk) -> None:
     """The fault of replacing a file without syncing the new one first."""
     settled_file(disk, "f", A)
     fd = disk.files.create(disk.root / "tmp")
@@ -199,7 +199,7 @@ def test_names_survive_out_of_order(disk: PowerCutDisk) -> None:
     assert names(disk) == {(), ("f",), ("g",), ("f", "g")}
 
 
-def test_a_directory_that_was_not_synced_takes_its_files_with_it(disk: PowerCutDisk) -> None:
+def test_a_directory_that_was_not_synced_may_be_lost_with_its_files(disk: PowerCutDisk) -> None:
     disk.files.mkdir(disk.root / "a" / "b")
     fd = disk.files.create(disk.root / "a" / "b" / "f")
     disk.files.write(fd, A, 0)
@@ -300,7 +300,7 @@ def test_a_file_where_a_directory_was_is_replaced(disk: PowerCutDisk) -> None:
         (image.path / "f").mkdir()
 
 
-def test_what_lies_in_the_directory_at_first_counts_as_durable(scratch: Path) -> None:
+def test_the_initial_content_of_the_directory_is_durable(scratch: Path) -> None:
     (scratch / "live" / "d").mkdir(parents=True)
     (scratch / "live" / "d" / "f").write_bytes(A)
     disk = PowerCutDisk(scratch / "live")
@@ -311,7 +311,7 @@ def test_what_lies_in_the_directory_at_first_counts_as_durable(scratch: Path) ->
     assert contents(disk, "d/f") == {A, B}
 
 
-def test_a_write_past_the_log_is_seen(disk: PowerCutDisk) -> None:
+def test_a_write_that_bypasses_the_log_is_detected(disk: PowerCutDisk) -> None:
     settled_file(disk, "f", A)
     (disk.root / "f").write_bytes(B)
     (disk.root / "g").touch()
@@ -350,7 +350,7 @@ OPS = st.lists(
 def test_every_sector_found_is_one_that_was_there_since_the_last_sync(
     ops: list[tuple[str, int, int]], scratch: Path
 ) -> None:
-    """Against a model that knows nothing of masks: whole contents since the last sync."""
+    """Compares the images with a simple model, which keeps each whole content since the last sync."""
     shutil.rmtree(scratch / "live", ignore_errors=True)
     disk = PowerCutDisk(scratch / "live")
     fd = settled_file(disk, "f", b"")
@@ -383,7 +383,7 @@ def test_every_sector_found_is_one_that_was_there_since_the_last_sync(
 
 
 def check_against(history: list[bytes], found: bytes, *, bytewise: bool) -> None:
-    """Sizes and sectors (bytes, where a truncation mixes them) are some of those that were there."""
+    """Check that the size and each sector (each byte, after a truncation) come from an earlier content."""
     assert len(found) in {len(past) for past in history}
     step = 1 if bytewise else SECTOR
     padded = [past.ljust(len(found), b"\0") for past in history]
@@ -396,7 +396,7 @@ def check_against(history: list[bytes], found: bytes, *, bytewise: bool) -> None
 def test_no_single_fate_shows_every_fault(
     fate: fates.Fate, monkeypatch: pytest.MonkeyPatch, disk: PowerCutDisk
 ) -> None:
-    """Each is there for a reason: alone, it does not give all that may be found of two sectors."""
+    """Each fate is needed, because none alone produces every possible state of two sectors."""
     monkeypatch.setattr("shoal.testing.power_cut_images.FATES", (fate,))
     fd = settled_file(disk, "f", A * 2)
     disk.files.write(fd, B * 2, 0)

@@ -1,4 +1,4 @@
-"""SQLite on the power-cut disk: each durability setting loses what its documentation says, and no more."""
+"""SQLite on the power-cut disk: each durability setting loses only what its documentation allows."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def run_sqlite(root: Path, synchronous: str) -> PowerCutDisk:
     return disk
 
 
-def judge(image: Image) -> str:
+def classify(image: Image) -> str:
     """Reopen with SQLite's own VFS: "ok", "lost", "partial" or "corrupt"."""
     acknowledged = max((mark for mark in image.marks if isinstance(mark, int)), default=0)
     database = apsw.Connection(str(image.path / "test.db"))
@@ -73,23 +73,23 @@ def judge(image: Image) -> str:
     return "lost" if rows < acknowledged else "ok"
 
 
-def judge_many(scratch: Path, synchronous: str, count: int = 500) -> Counter[str]:
+def classify_many(scratch: Path, synchronous: str, count: int = 500) -> Counter[str]:
     disk = run_sqlite(scratch / "live", synchronous)
-    return Counter(judge(image) for image in images(disk.log, scratch / "image", count, seed=1))
+    return Counter(classify(image) for image in images(disk.log, scratch / "image", count, seed=1))
 
 
 def test_sqlite_in_wal_mode_with_full_synchronous_loses_nothing(scratch: Path) -> None:
-    assert set(judge_many(scratch, "full", 1500)) == {"ok"}
+    assert set(classify_many(scratch, "full", 1500)) == {"ok"}
 
 
-def test_sqlite_with_normal_synchronous_loses_but_never_breaks(scratch: Path) -> None:
-    found = judge_many(scratch, "normal")
+def test_sqlite_with_normal_synchronous_loses_commits_but_is_never_corrupt(scratch: Path) -> None:
+    found = classify_many(scratch, "normal")
     assert set(found) == {"ok", "lost"}
     assert found["lost"] > 50
 
 
 def test_sqlite_that_never_syncs_is_caught_in_most_images(scratch: Path) -> None:
-    found = judge_many(scratch, "off")
+    found = classify_many(scratch, "off")
     assert found["corrupt"] > 50
     assert found["ok"] < 250
 
@@ -115,4 +115,4 @@ def test_a_disk_that_forgets_what_was_synced_breaks_even_full_synchronous(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch, scratch: Path
 ) -> None:
     mutant(monkeypatch)
-    assert set(judge_many(scratch, "full")) > {"ok"}
+    assert set(classify_many(scratch, "full")) > {"ok"}
