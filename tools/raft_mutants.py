@@ -109,7 +109,7 @@ class Copy:
             return HUNG, f"hung for {TIMEOUT_S} s"
         return done.returncode, done.stdout + done.stderr
 
-    def judge(self, mutant: Mutant) -> str:
+    def evaluate(self, mutant: Mutant) -> str:
         """Return an empty string if the mutant is killed, and otherwise the reason why it is not."""
         path = self.directory / "shoal" / mutant.file
         text = path.read_text()
@@ -146,15 +146,15 @@ def try_all(mutants: list[Mutant], workers: int = os.cpu_count() or 1) -> dict[M
         for number in range(workers):
             copies.put(Copy(Path(scratch) / str(number)) if number else first)
 
-        def judge(mutant: Mutant) -> str:
+        def evaluate(mutant: Mutant) -> str:
             copy = copies.get()
             try:
-                return copy.judge(mutant)
+                return copy.evaluate(mutant)
             finally:
                 copies.put(copy)
 
         with ThreadPoolExecutor(workers) as pool:
-            return dict(zip(mutants, pool.map(judge, mutants), strict=True))
+            return dict(zip(mutants, pool.map(evaluate, mutants), strict=True))
 
 
 def table(outcomes: dict[Mutant, str]) -> Iterable[str]:
