@@ -1,4 +1,4 @@
-"""`shoal cluster` and `shoal doctor` on boards that are told what to say, over real HTTP."""
+"""`shoal cluster` and `shoal doctor` against fake and real clusters, over HTTP."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from tests.support.fixtures.http_node import configured, running_node
 
 
 async def shoal(*arguments: str, code: int = 0, stdin: str | None = None) -> Result:
-    """Call `shoal` in a thread, while the boards answer on the loop."""
+    """Runs `shoal` in a thread, while the nodes respond on the event loop."""
     result = await asyncio.to_thread(CliRunner().invoke, main, arguments, input=stdin, catch_exceptions=False)
     assert result.exit_code == code, result.output
     return result
 
 
-class Told:
-    """A cluster that is as the test says; changes are written down, or refused once each."""
+class FakeCluster:
+    """A fake cluster that records changes. Each error in `refusals` refuses one change."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -63,11 +63,11 @@ class Told:
         self.peer_port = None
 
     @property
-    def members(self) -> Told:
+    def members(self) -> FakeCluster:
         return self
 
     def has(self, *names: str, url: str) -> None:
-        """These are members, the first leads."""
+        """Sets the members. The first one is the leader."""
         self.seen["members"] = [
             {
                 "id": each,
@@ -114,16 +114,16 @@ class Told:
 
 
 @asynccontextmanager
-async def served(tmp_path: Path, *tolds: Told) -> AsyncIterator[list[str]]:
-    """The urls where they answer."""
+async def served(tmp_path: Path, *fakes: FakeCluster) -> AsyncIterator[list[str]]:
+    """Serves the fake clusters and yields their URLs."""
     async with AsyncExitStack() as stack:
         urls = []
-        for told in tolds:
-            place = tmp_path / told.name
+        for fake in fakes:
+            place = tmp_path / fake.name
             place.mkdir()
             node = MemoryNode(FakeClock())
-            node.feature_level = told.level
-            service = Service(node, configured(place), TokenFile(place), now_ms=lambda: 0, cluster=told)
+            node.feature_level = fake.level
+            service = Service(node, configured(place), TokenFile(place), now_ms=lambda: 0, cluster=fake)
             connections = Connections(service.handle, limit=9, header_timeout_s=9)
             server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
             stack.push_async_callback(connections.drain, 1)
@@ -133,7 +133,7 @@ async def served(tmp_path: Path, *tolds: Told) -> AsyncIterator[list[str]]:
 
 
 async def test_status_shows_members_quorum_and_findings(tmp_path: Path) -> None:
-    one = Told("n1")
+    one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.has("n1", "n2", url=url)
         one.seen["quorum"] = {"size": 2, "alive": 2, "margin": 0}
@@ -148,7 +148,7 @@ async def test_status_shows_members_quorum_and_findings(tmp_path: Path) -> None:
 
 
 async def test_status_asks_the_members_and_sees_two_leaders(tmp_path: Path) -> None:
-    one, two = Told("n1"), Told("n2")
+    one, two = FakeCluster("n1"), FakeCluster("n2")
     async with served(tmp_path, one, two) as (url, other):
         one.has("n1", "n2", url=other)
         two.has("n2", url=other)
@@ -157,7 +157,7 @@ async def test_status_asks_the_members_and_sees_two_leaders(tmp_path: Path) -> N
         assert "error: split brain: n1 leads in term 3 and n2 leads in term 7" in result.stdout
 
 
-async def test_status_of_nobody_is_unreachable() -> None:
+async def test_status_reports_an_unreachable_node() -> None:
     result = await shoal("cluster", "status", "--url", "http://127.0.0.1:9", code=5)
     assert "no response from http://127.0.0.1:9" in result.stderr
 
@@ -176,7 +176,7 @@ async def test_status_of_nobody_is_unreachable() -> None:
 async def test_changes_are_sent_as_they_were_typed(
     tmp_path: Path, arguments: tuple[str, ...], change: tuple[Any, ...]
 ) -> None:
-    one = Told("n1")
+    one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         result = await shoal("cluster", *arguments, "--url", url)
         assert one.changes == [change]
@@ -185,25 +185,25 @@ async def test_changes_are_sent_as_they_were_typed(
         assert document["node_id"] == "n1"
 
 
-@pytest.mark.parametrize(("role", "word"), [("learner", "shoal cluster promote"), ("voter", "it votes when")])
-async def test_who_is_added_is_told_when_the_board_votes(tmp_path: Path, role: str, word: str) -> None:
-    async with served(tmp_path, Told("n1")) as (url,):
+@pytest.mark.parametrize(("role", "text"), [("learner", "shoal cluster promote"), ("voter", "it votes when")])
+async def test_add_explains_when_the_new_member_votes(tmp_path: Path, role: str, text: str) -> None:
+    async with served(tmp_path, FakeCluster("n1")) as (url,):
         result = await shoal("cluster", "add", "n3", "--role", role, "--url", url)
-        assert word in result.stdout
+        assert text in result.stdout
 
 
-async def test_of_several_boards_the_next_is_asked(tmp_path: Path) -> None:
-    one = Told("n1")
+async def test_the_next_url_is_tried_when_one_is_unreachable(tmp_path: Path) -> None:
+    one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         await shoal("cluster", "remove", "n3", "--url", "http://127.0.0.1:9", "--url", url)
         assert one.changes == [("remove", "n3")]
 
 
-async def test_what_is_not_possible_yet_is_tried_again(
+async def test_a_temporarily_refused_change_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cluster_client, "AGAIN_S", 0)
-    one = Told("n1")
+    one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.refusals = [Unavailable("another change is under way"), NoLeader("nobody")]
         await shoal("cluster", "promote", "n3", "--url", url)
@@ -213,12 +213,12 @@ async def test_what_is_not_possible_yet_is_tried_again(
         assert "was not met" in result.stderr
 
 
-async def test_a_change_whose_answer_is_lost_is_looked_for(
+async def test_a_change_with_a_lost_response_is_checked_against_the_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A leader that was told to go may be gone before its word has come back."""
+    """A leader that removes itself may stop before it responds."""
     monkeypatch.setattr(cluster_client, "AGAIN_S", 0)
-    one = Told("n1")
+    one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.has("n1", "n2", url=url)
         one.refusals = [OutcomeUnknown("it leads no more")]
@@ -229,8 +229,8 @@ async def test_a_change_whose_answer_is_lost_is_looked_for(
         assert one.changes == []
 
 
-async def test_recovery_wants_the_names_typed(tmp_path: Path) -> None:
-    one, two = Told("n1"), Told("n2")
+async def test_recovery_requires_typing_the_names(tmp_path: Path) -> None:
+    one, two = FakeCluster("n1"), FakeCluster("n2")
     async with served(tmp_path, one, two) as (url, other):
         one.has("n1", "n2", "n3", url=other)
         two.seen["last_index"] = 12
@@ -254,8 +254,8 @@ async def test_recovery_wants_the_names_typed(tmp_path: Path) -> None:
         await shoal("cluster", "recover", "--url", url, "--url", other, code=2)
 
 
-async def test_a_feature_level_is_confirmed_by_a_person_who_was_told_what_changes(tmp_path: Path) -> None:
-    one = Told("n1")
+async def test_confirming_a_feature_level_lists_the_changes_and_asks_first(tmp_path: Path) -> None:
+    one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         confirm = ("cluster", "confirm", "--url", url)
         assert "nothing to confirm" in (await shoal(*confirm)).stdout
@@ -263,8 +263,8 @@ async def test_a_feature_level_is_confirmed_by_a_person_who_was_told_what_change
         one.level.waits_for = ["n2 runs a release that understands levels up to 1"]
         assert "not yet: n2 runs a release" in (await shoal(*confirm, code=5)).stderr
         one.level.waits_for = []
-        for answer in ("n\n", ""):
-            refused = await shoal(*confirm, stdin=answer, code=2)
+        for typed in ("n\n", ""):
+            refused = await shoal(*confirm, stdin=typed, code=2)
             assert "is refused with event-deleted" in refused.stderr
             assert "can then no longer open the data" in refused.stderr
             assert "in a script, pass --yes" in refused.stderr
@@ -279,7 +279,7 @@ async def test_a_feature_level_is_confirmed_by_a_person_who_was_told_what_change
 
 
 async def test_doctor_names_the_step_that_fails(tmp_path: Path) -> None:
-    one = Told("n1")
+    one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.has("n1", url=url)
         document = json.loads((await shoal("doctor", "--url", url, "--json")).stdout)
@@ -294,21 +294,21 @@ async def test_doctor_names_the_step_that_fails(tmp_path: Path) -> None:
             await shoal(*tool, "--url", url, code=code)
             for *tool, code in (("doctor", 1), ("cluster", "status", 5))
         ]
-        assert not any(word in each.output for word in ("shoal doctor", "cluster status") for each in results)
+        assert not any(text in each.output for text in ("shoal doctor", "cluster status") for each in results)
     result = await shoal("doctor", "--url", url, code=1)
     assert f"address {url}\tFAILS" in result.stdout
 
 
-async def test_a_board_alone_is_a_cluster_of_one(tmp_path: Path) -> None:
-    async with running_node(tmp_path) as board:
-        view = (await board.call("GET", "/v1/cluster")).json
+async def test_a_single_node_is_a_cluster_of_one(tmp_path: Path) -> None:
+    async with running_node(tmp_path) as node:
+        view = (await node.call("GET", "/v1/cluster")).json
         assert (view["role"], view["leader"]) == ("leader", view["node_id"])
         assert view["quorum"] == {"size": 1, "alive": 1, "margin": 0}
         assert [member["role"] for member in view["members"]] == ["leader"]
-        refused = await board.call("POST", "/v1/cluster/join", {"node_id": "n2"})
+        refused = await node.call("POST", "/v1/cluster/join", {"node_id": "n2"})
         assert (refused.status, refused.code) == (400, "invalid-request")
         assert "mode = cluster" in refused.json["detail"]
-        assert (await shoal("cluster", "status", "--url", board.url)).exit_code == 0
+        assert (await shoal("cluster", "status", "--url", node.url)).exit_code == 0
 
 
 @pytest.fixture
@@ -317,7 +317,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
-async def test_doctor_on_a_board_tries_its_keys_at_the_doors_of_the_others(
+async def test_doctor_checks_tls_connections_to_the_members_with_the_nodes_keys(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow(2)
@@ -337,39 +337,39 @@ async def test_doctor_on_a_board_tries_its_keys_at_the_doors_of_the_others(
     monkeypatch.setattr("shoal_host.commands.cluster.doctor.LISTEN_MORE_S", 0)
     write(cluster.directory / "tls" / "n1")
     found = await steps(0)
-    doors = [f"TLS to {name} at {cluster.peer_address(name)}" for name in ("n1", "n2")]
-    assert {found[step] for step in (*doors, "keys", "configuration")} == {"ok"}
+    tls_steps = [f"TLS to {name} at {cluster.peer_address(name)}" for name in ("n1", "n2")]
+    assert {found[step] for step in (*tls_steps, "keys", "configuration")} == {"ok"}
     write(cluster.directory / "tls" / "n1", leader.board.url.removeprefix("http://"))
     assert f"write {cluster.peer_address('n1')}" in (await steps(1))["do"]
     await cluster.stop("n2")
-    assert (await steps(1))[doors[1]] == "FAILS"
+    assert (await steps(1))[tls_steps[1]] == "FAILS"
     foreign = tmp_path / "foreign"
     foreign.mkdir()
     await asyncio.to_thread(issue, make_ca("reed"), "n1", foreign)
     write(foreign)
-    assert (await steps(1))[doors[0]] == "FAILS"
+    assert (await steps(1))[tls_steps[0]] == "FAILS"
     write(tmp_path / "nowhere")
     assert (await steps(1))["keys"] == "FAILS"
 
 
 def happened(event: dict[str, Any]) -> str:
-    """When an event happened, by its JSON."""
+    """The time at which an event occurred, from its JSON."""
     return str(event.get("clock_time", event["timestamp"]))
 
 
-async def test_a_board_with_data_is_adopted(cluster: InProcessCluster, tmp_path: Path) -> None:
-    """Streams, ids, bytes, digits, tags and snapshots are there; the directory is aside; the board is a member."""
+async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: Path) -> None:
+    """Streams, ids, bytes, digits, tags and snapshots are copied, the directory is moved, and the node joins."""
     long = b"0.1234567890123456789"
     alone = tmp_path / "alone"
-    async with running_node(alone) as board:
-        await board.append("s", *range(3))
+    async with running_node(alone) as node:
+        await node.append("s", *range(3))
         event = b'{"event_type": "t", "data": {"a": %b}, "tags": ["x"], "metadata": {"m": %b}}' % (long, long)
-        await board.call("POST", "/v1/streams/s", b"[%b]" % event)
-        await board.append("b", {"event_type": "t", "data_base64": "AP8=", "data_content_type": "image/x"})
-        await board.call("PUT", "/v1/streams/s/snapshots/2", b'{"data": {"sum": %b}}' % long)
-        assert (await board.call("PUT", "/v1/stores/other")).status == 201
-        await board.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
-        before = (await board.call("GET", "/v1/streams/s")).json["events"]
+        await node.call("POST", "/v1/streams/s", b"[%b]" % event)
+        await node.append("b", {"event_type": "t", "data_base64": "AP8=", "data_content_type": "image/x"})
+        await node.call("PUT", "/v1/streams/s/snapshots/2", b'{"data": {"sum": %b}}' % long)
+        assert (await node.call("PUT", "/v1/stores/other")).status == 201
+        await node.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
+        before = (await node.call("GET", "/v1/streams/s")).json["events"]
     leader = await cluster.grow(1)
     address = cluster.peer_address("n2")
     asked = asyncio.create_task(
@@ -392,18 +392,18 @@ async def test_a_board_with_data_is_adopted(cluster: InProcessCluster, tmp_path:
     assert len((await leader.board.call("GET", "/v1/stores/other/streams/o")).json["events"]) == 1
 
 
-async def test_what_the_cluster_has_otherwise_is_not_adopted(
+async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:
     alone = tmp_path / "alone"
-    async with running_node(alone) as board:
-        await board.append("a", 1)
+    async with running_node(alone) as node:
+        await node.append("a", 1)
         for stream in ("s", "t"):
-            await board.append(stream, {"event_type": "t", "data": 1, "event_id": f"same-{stream}"})
-            await board.append(stream, 2)
-        await board.append("u", 1)
-        await board.call("PUT", "/v1/stores/other")
-        await board.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
+            await node.append(stream, {"event_type": "t", "data": 1, "event_id": f"same-{stream}"})
+            await node.append(stream, 2)
+        await node.append("u", 1)
+        await node.call("PUT", "/v1/stores/other")
+        await node.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
     leader = await cluster.grow(1)
     await leader.board.append("s", 2)
     await leader.board.append("t", {"event_type": "t", "data": 1, "event_id": "same-t"}, 3)
@@ -418,18 +418,18 @@ async def test_what_the_cluster_has_otherwise_is_not_adopted(
 
 
 @pytest.mark.soak
-async def test_an_adoption_that_broke_off_goes_on_also_where_the_cluster_has_gone_on(
+async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_events(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And a snapshot that the cluster has made of the same events since is kept."""
+    """A snapshot that the cluster has saved of the same events since then is kept."""
     monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     alone = tmp_path / "alone"
     events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(3)]
-    async with running_node(alone) as board:
+    async with running_node(alone) as node:
         for stream in ("begun", "done"):
-            await board.append(stream, *events)
+            await node.append(stream, *events)
         for version in (0, 1):
-            await board.call("PUT", f"/v1/streams/done/snapshots/{version}", {"data": "old"})
+            await node.call("PUT", f"/v1/streams/done/snapshots/{version}", {"data": "old"})
     leader = await cluster.grow(1)
     await leader.board.append("begun", events[0])
     await leader.board.append("done", *events, 3)
@@ -447,7 +447,7 @@ async def test_an_adoption_that_broke_off_goes_on_also_where_the_cluster_has_gon
 
 
 @pytest.mark.soak
-async def test_what_a_removed_board_has_more_is_adopted_and_a_member_that_is_down_keeps_its_own(
+async def test_data_of_a_removed_node_is_adopted_but_not_that_of_a_stopped_member(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)

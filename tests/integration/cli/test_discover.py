@@ -1,4 +1,4 @@
-"""`shoal discover` beside boards on loopback."""
+"""`shoal discover` with nodes on loopback."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ADDRESS = "239.255.77.3"
 
 @pytest.fixture
 def port(monkeypatch: pytest.MonkeyPatch) -> int:
-    """A free one; the environment says where to listen."""
+    """A free port, which is also set in the environment as the discovery port."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.bind(("127.0.0.1", 0))
         found: int = probe.getsockname()[1]
@@ -32,13 +32,13 @@ def port(monkeypatch: pytest.MonkeyPatch) -> int:
     return found
 
 
-async def discover(*arguments: str, boards: tuple[Beacon, ...], port: int) -> Result:
-    """What the command says on another thread, while the boards speak."""
+async def discover(*arguments: str, nodes: tuple[Beacon, ...], port: int) -> Result:
+    """Runs the command on another thread while the nodes send beacons."""
     values: dict[str, Any] = {"mode": "cluster", "discovery.secret": SECRET, "data_dir": "no-such-directory"}
     values |= {"discovery.port": port, "discovery.multicast_addr": ADDRESS, "discovery.interval_ms": 100}
     speaking = [
         asyncio.create_task(Discovery(load(values, {}, None), own, SECRET.encode(), FakeClock()).run())
-        for own in boards
+        for own in nodes
     ]
     try:
         return await asyncio.to_thread(run, "discover", *arguments)
@@ -48,17 +48,17 @@ async def discover(*arguments: str, boards: tuple[Beacon, ...], port: int) -> Re
         await asyncio.gather(*speaking, return_exceptions=True)
 
 
-BOARDS = (
+BEACONS = (
     Beacon("reef", "b", ("10.0.0.2:4590",), 1, 0),
     Beacon("reef", "a", ("10.0.0.1:4590",), 1, 0),
     Beacon("", "new", ("10.0.0.3:4590",), 1, 0),
 )
 
 
-async def test_boards_are_shown_by_cluster(port: int, tmp_path: Path) -> None:
+async def test_nodes_are_shown_by_cluster(port: int, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(SECRET)
     secret = ("--secret-file", str(tmp_path / "secret"))
-    result = await discover(*secret, "--for", "2", "--json", boards=BOARDS, port=port)
+    result = await discover(*secret, "--for", "2", "--json", nodes=BEACONS, port=port)
     assert (result.exit_code, result.stderr) == (0, "")
     assert json.loads(result.stdout) == {
         "clusters": [
@@ -76,7 +76,7 @@ async def test_boards_are_shown_by_cluster(port: int, tmp_path: Path) -> None:
         ],
         "addresses": [],
     }
-    result = await discover(*secret, "--for", "2", boards=BOARDS, port=port)
+    result = await discover(*secret, "--for", "2", nodes=BEACONS, port=port)
     assert result.stdout.splitlines() == [
         "cluster\tboard\taddresses\tmethod",
         "none yet\tnew\t10.0.0.3:4590\tmulticast",
@@ -85,27 +85,29 @@ async def test_boards_are_shown_by_cluster(port: int, tmp_path: Path) -> None:
     ]
 
 
-async def test_the_dns_gives_addresses_without_names(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dns_discovery_gives_addresses_without_names(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SHOAL_DISCOVERY_K8S_SERVICE", "localhost")
     monkeypatch.setenv("SHOAL_PEER_LISTEN", "0.0.0.0:4590")
-    result = await discover("--discovery", "k8s", "--for", "0.5", "--json", boards=(), port=port)
+    result = await discover("--discovery", "k8s", "--for", "0.5", "--json", nodes=(), port=port)
     document = json.loads(result.stdout)
     assert document["clusters"] == []
     assert "127.0.0.1:4590" in document["addresses"]
 
 
-async def test_nobody_is_a_note(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_finding_no_node_prints_a_note(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SHOAL_DISCOVERY_SECRET", "another secret of us")
-    result = await discover("--for", "0.3", boards=BOARDS, port=port)
+    result = await discover("--for", "0.3", nodes=BEACONS, port=port)
     assert (result.exit_code, result.stdout) == (0, "")
     assert "no node was found in 0.3 s by multicast" in result.stderr
 
 
 @pytest.mark.parametrize(("arguments", "code"), [((), 0), (("--discovery", "multicast"), 2)])
-def test_without_a_secret_boards_that_use_mdns_are_heard(
+def test_without_a_secret_discovery_uses_mdns(
     monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], code: int
 ) -> None:
-    """Nothing listens here: mDNS would speak to the network of this machine."""
+    """Listening is faked, because real mDNS would send packets to this machine's network."""
     methods: list[tuple[str, ...]] = []
 
     async def listen(settings: Any, _secret: bytes, _duration_s: float) -> tuple[list[Any], list[str]]:

@@ -1,4 +1,4 @@
-"""Boards find each other wherever they are: behind published ports, after a move, by one that knows the others."""
+"""Nodes find each other behind published ports, after a change of address, and through a common seed."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
-async def test_three_empty_boards_begin_with_one_common_seed(cluster: InProcessCluster) -> None:
+async def test_three_empty_nodes_bootstrap_with_one_common_seed(cluster: InProcessCluster) -> None:
     seed = cluster.peer_address("n1")
     for node_id in ("n1", "n2", "n3"):
         await cluster.start(node_id, bootstrap_expect=3, seeds=[seed])
@@ -30,8 +30,8 @@ async def test_three_empty_boards_begin_with_one_common_seed(cluster: InProcessC
         await cluster.ready(node_id)
 
 
-async def test_a_board_that_moved_is_found_by_the_one_that_knows_it(cluster: InProcessCluster) -> None:
-    """n3 and the leader have new addresses; each knows n1 alone, which follows."""
+async def test_a_node_with_a_new_address_is_found_through_a_common_peer(cluster: InProcessCluster) -> None:
+    """n3 and the leader have new addresses, and each knows only the follower n1."""
     await cluster.grow()
     for node_id in ("n2", "n3"):
         await cluster.stop(node_id)
@@ -52,20 +52,20 @@ async def test_a_board_that_moved_is_found_by_the_one_that_knows_it(cluster: InP
     await cluster.ready("n3")
 
 
-async def test_where_a_seed_answers_is_enough_behind_published_ports(cluster: InProcessCluster) -> None:
-    """Nobody answers where the boards are told to be; clients are told the address that was named for them."""
+async def test_seed_addresses_are_enough_behind_published_ports(cluster: InProcessCluster) -> None:
+    """The advertised peer addresses are unreachable. Clients still get the advertised client addresses."""
     nowhere = [f"127.0.0.1:{port}" for port in free_ports(2)]
     seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
-    for node_id, told in zip(("n1", "n2"), nowhere, strict=True):
-        await cluster.start(node_id, seeds=seeds, advertise_peer=told, advertise=f"{node_id}.example:80")
+    for node_id, expected in zip(("n1", "n2"), nowhere, strict=True):
+        await cluster.start(node_id, seeds=seeds, advertise_peer=expected, advertise=f"{node_id}.example:80")
     for node_id in cluster.up:
         await cluster.ready(node_id)
     view = (await cluster.up["n2"].view())["members"]
-    assert [each["addresses"] for each in view] == [[told] for told in nowhere]
+    assert [each["addresses"] for each in view] == [[expected] for expected in nowhere]
     assert [each["url"] for each in view] == ["http://n1.example:80", "http://n2.example:80"]
 
 
-async def test_an_address_that_changes_while_a_board_runs_is_told(
+async def test_an_address_change_of_a_running_node_reaches_the_leader(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host, _, port = cluster.peer_address("n2").partition(":")
@@ -76,17 +76,17 @@ async def test_an_address_that_changes_while_a_board_runs_is_told(
     await cluster.ready("n2")
     monkeypatch.setattr(addresses, "interface_addresses", lambda: ["127.0.0.7"])
 
-    def told() -> tuple[str, ...]:
+    def expected() -> tuple[str, ...]:
         member = leader.node.members.find("n2")
         return () if member is None else member.addresses
 
-    await until(lambda: told() == (f"127.0.0.7:{port}",))
+    await until(lambda: expected() == (f"127.0.0.7:{port}",))
 
 
-async def test_a_board_that_runs_and_cannot_be_reached_is_never_to_be_given_up(
+async def test_recovery_is_refused_while_an_unreachable_node_is_still_running(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """n2 reaches n1, and n1 has no way back."""
+    """n2 can connect to n1, but n1 cannot connect to n2."""
     first = await cluster.grow(2)
     nowhere = f"127.0.0.1:{free_ports(1)[0]}"
     await cluster.stop("n2")
@@ -104,23 +104,23 @@ async def test_a_board_that_runs_and_cannot_be_reached_is_never_to_be_given_up(
     assert "still run and are connected to this one: n2" in refused.json["detail"]
 
 
-async def test_who_names_an_http_port_for_boards_is_told_the_right_one(
+async def test_an_http_port_given_as_a_peer_address_is_reported_with_the_right_port(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
     http, peer = first.board.url.removeprefix("http://"), cluster.peer_address("n1")
     await cluster.start("n2", seeds=[http])
-    told = (
+    expected = (
         f"{http} is an HTTP port, for clients. The node's port for other nodes is {peer[10:]}: write {peer}"
     )
-    await until(lambda: told in str(cluster.up["n2"].node.obstacle()))
+    await until(lambda: expected in str(cluster.up["n2"].node.obstacle()))
     monkeypatch.setattr(members, "DISCOVERY_TIMEOUT_S", 0.5)
     await cluster.ready("n1")
     joining = await first.board.call("POST", "/v1/cluster/join", {"address": http})
-    assert (joining.status, joining.json["detail"]) == (404, told)
+    assert (joining.status, joining.json["detail"]) == (404, expected)
 
 
-async def test_an_https_port_is_told_from_that_of_boards(cluster: InProcessCluster) -> None:
+async def test_an_https_port_is_distinguished_from_the_peer_port(cluster: InProcessCluster) -> None:
     tls = {"http.tls": "cluster"}
     first = await cluster.start("n1", bootstrap_expect=1, **tls)
     http, peer = first.shoald.urls[0].removeprefix("https://"), cluster.peer_address("n1")

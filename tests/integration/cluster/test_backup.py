@@ -1,4 +1,4 @@
-"""Backups of a cluster, from any member that has stores; a board that is made of them begins a new cluster."""
+"""Any member with stores can back up a cluster, and a node restored from the backups starts a new cluster."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 async def back_up(member: Running, path: Path, since: BackupFile | None = None) -> BackupFile:
-    """What a member answers."""
+    """Downloads a backup from a member."""
     query = "" if since is None else f"?since={encode_since(since.since)}"
     reply = await member.board.call("GET", f"/v1/backup{query}")
     assert reply.status == 200, reply.body
@@ -39,7 +39,7 @@ async def numbers(member: Running) -> list[int]:
 
 
 def assert_anonymous(chain: Sequence[BackupFile], members: Sequence[Member]) -> None:
-    """Nothing in the files says who the members are."""
+    """Checks that nothing in the files identifies the members."""
     secrets = [secret for member in members for secret in (member.incarnation, member.key_hash)]
     secrets += [address.encode() for member in members for address in (*member.addresses, member.url)]
     for file in chain:
@@ -47,7 +47,7 @@ def assert_anonymous(chain: Sequence[BackupFile], members: Sequence[Member]) -> 
         assert not [secret for secret in secrets if secret in content]
 
 
-async def test_increments_of_any_members_make_the_first_board_of_a_new_cluster(
+async def test_increments_from_different_members_restore_the_first_node_of_a_new_cluster(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:
     await cluster.grow(2)
@@ -72,17 +72,16 @@ async def test_increments_of_any_members_make_the_first_board_of_a_new_cluster(
     cluster.authority = make_ca("atoll")
     config = Config(data_dir=tmp_path / "a1", node_id="a1", cluster_id="atoll")
     await asyncio.to_thread(restore, chain, config, Dependencies(), lambda _: None)
-    board = await cluster.start("a1", bootstrap_expect=1, seeds=None)
+    node = await cluster.start("a1", bootstrap_expect=1, seeds=None)
     await cluster.ready("a1")
-    assert await numbers(board) == [0, 1, 2]
-    assert (await board.board.append("s", 3)).status == 201
+    assert await numbers(node) == [0, 1, 2]
+    assert (await node.board.append("s", 3)).status == 201
     second = await cluster.start("a2")
-    await board.change("join", address=cluster.peer_address("a2"))
-    await until(
-        second.node.must_reopen.is_set
-    )  # the journal of a restored board begins where the backup ends
+    await node.change("join", address=cluster.peer_address("a2"))
+    # A restored journal begins where the backup ends, so a2 needs a copy.
+    await until(second.node.must_reopen.is_set)
     await cluster.stop("a2")
     await cluster.start("a2")
-    await until(lambda: voters(board) == 2)
+    await until(lambda: voters(node) == 2)
     await cluster.ready("a2")
     assert await numbers(cluster.up["a2"]) == [0, 1, 2, 3]

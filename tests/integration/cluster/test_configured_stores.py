@@ -12,9 +12,7 @@ from shoal.node.stores import Stores
 from tests.support.fixtures.cluster import in_process_cluster, until
 
 
-async def test_a_leader_tries_again_to_create_a_store(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_leader_retries_creating_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     make, failures = Stores.make, [NoQuorum("the other board is slow") for _ in range(3)]
 
     async def fails_at_first(self: Stores, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Copies of a card: boards that are one and the same for others are told apart, named, and lose nothing."""
+"""Nodes that share an identity because a card was copied are detected and reported, and lose no data."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 def copy_card(cluster: InProcessCluster, original: str, copy: str) -> None:
-    """Copy a stopped board's data and keys."""
+    """Copies a stopped node's data and keys."""
     shutil.copytree(cluster.directory / original, cluster.directory / copy)
     shutil.copytree(cluster.directory / "tls" / original, cluster.directory / "tls" / copy)
 
 
 async def rename(cluster: InProcessCluster, node_id: str, card: str) -> Any:
-    """`shoal ca rename`, on the card that is named."""
+    """Runs `shoal ca rename` on the given card."""
     places = ("--to", str(cluster.directory / "tls" / card), "--data-dir", str(cluster.directory / card))
     return await asyncio.to_thread(
         run, "ca", "rename", node_id, *places, "--ca-dir", str(cluster.directory / "ca"), "--json"
     )
 
 
-async def test_copies_of_a_card_name_each_other_until_they_are_renamed(
+async def test_copies_of_a_card_report_each_other_until_they_are_renamed(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     await cluster.start("n1", bootstrap_expect=2)
@@ -49,21 +49,21 @@ async def test_copies_of_a_card_name_each_other_until_they_are_renamed(
     for card in ("n1", "n2"):
         await cluster.start(card, bootstrap_expect=2, seeds=addresses)
     for card, other in zip(("n1", "n2"), reversed(addresses), strict=True):
-        board, node = cluster.up[card].board, cluster.up[card].node
+        server, node = cluster.up[card].board, cluster.up[card].node
         await until(node._duplicates.conflict)
-        ready = await board.call("GET", "/readyz")
-        told = ready.json["detail"]
+        ready = await server.call("GET", "/readyz")
+        message = ready.json["detail"]
         assert (ready.status, ready.code) == (503, "no-leader")
-        assert told.startswith(f"another node, at {other}, has the same identity as this one, n1. ")
-        assert "shoal ca rename" in told
-        assert (await board.call("GET", "/v1/cluster")).json["conflict"] == told
-        assert (await board.call("GET", "/v1/health")).json["conflict"] == told
-        await until(lambda told=told: told in caplog.text)  # type: ignore[misc] # bound now
-    doctor = await asyncio.to_thread(run, "doctor", "--url", board.url, "--json")
+        assert message.startswith(f"another node, at {other}, has the same identity as this one, n1. ")
+        assert "shoal ca rename" in message
+        assert (await server.call("GET", "/v1/cluster")).json["conflict"] == message
+        assert (await server.call("GET", "/v1/health")).json["conflict"] == message
+        await until(lambda message=message: message in caplog.text)  # type: ignore[misc] # default argument
+    doctor = await asyncio.to_thread(run, "doctor", "--url", server.url, "--json")
     steps = {step["step"]: step for step in json.loads(doctor.stdout)["steps"]}
     assert (steps["identity"]["result"], "shoal ca rename" in steps["identity"]["do"]) == ("FAILS", True)
-    said = [record for record in caplog.records if "same identity" in record.getMessage()]
-    assert len(said) == 2, "it is logged when it changes, not while it lasts"
+    records = [record for record in caplog.records if "same identity" in record.getMessage()]
+    assert len(records) == 2, "the conflict is logged only when it changes"
 
     assert "data-dir-locked" in (await rename(cluster, "n2", "n2")).stderr
     await cluster.stop("n2")
@@ -75,7 +75,7 @@ async def test_copies_of_a_card_name_each_other_until_they_are_renamed(
         await cluster.ready(card)
 
 
-async def test_a_copy_of_a_member_becomes_a_board_of_its_own_and_is_added(cluster: InProcessCluster) -> None:
+async def test_a_renamed_copy_of_a_member_is_added_as_a_new_node(cluster: InProcessCluster) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
     await cluster.ready("n1")
     await first.board.append("s", 1)
@@ -91,8 +91,8 @@ async def test_a_copy_of_a_member_becomes_a_board_of_its_own_and_is_added(cluste
     assert (await cluster.up["n2"].board.call("GET", "/v1/streams/s")).status == 200
 
 
-async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: InProcessCluster) -> None:
-    """It is refused, named by all, and its own data counts for nothing, however often it starts."""
+async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcessCluster) -> None:
+    """The copy is refused and reported, and its data is never trusted, however often it starts."""
     first = await cluster.grow()
     await cluster.stop("n3")
     await asyncio.to_thread(copy_card, cluster, "n3", "copy")
@@ -102,12 +102,12 @@ async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: InProc
     seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
     for _ in range(2):
         copy = await cluster.start("copy", seeds=seeds)
-        await until(lambda copy=copy: address in str(copy.node.obstacle()))  # type: ignore[misc] # bound now
+        await until(lambda copy=copy: address in str(copy.node.obstacle()))  # type: ignore[misc] # default argument
         await until(lambda: address in first.node.view()["conflict"])
-        told = str(copy.node.obstacle())
-        assert f"another node, at {address}, has the same identity as n3, which is at" in told
-        assert "shoal ca rename" in told
-        await until(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # bound now
+        message = str(copy.node.obstacle())
+        assert f"another node, at {address}, has the same identity as n3, which is at" in message
+        assert "shoal ca rename" in message
+        await until(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # default argument
         await cluster.stop("copy")
     assert first.node.members.where()["n3"][0] == original
     assert third.node.obstacle() is None
@@ -115,10 +115,10 @@ async def test_a_copy_of_a_living_member_does_not_take_its_place(cluster: InProc
     assert voters(first) == 3
 
 
-async def test_a_member_comes_back_though_its_old_connection_still_stands(
+async def test_a_member_reconnects_while_its_old_connection_is_still_open(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As after a power cut: what is silent is no other board, and ends soon."""
+    """After a power cut, the silent old connection times out soon and must not be mistaken for a duplicate node."""
     first = await cluster.grow()
     await cluster.stop("n3")
     with monkeypatch.context() as standing:

@@ -1,4 +1,4 @@
-"""Positions in a cluster: what its leader has told counts on every board, and no longer once a board was recovered."""
+"""A position that the leader has returned is valid on every node, until the cluster is recovered from one node."""
 
 from __future__ import annotations
 
@@ -23,23 +23,25 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 def condition(after: int) -> Any:
-    """An append to another stream, if nothing of a type came after a position."""
+    """An append to another stream, on the condition that no event of the type `other` follows the position."""
     return {
         "writes": [{"stream_id": "t", "events": [{"event_type": "t", "data": 1}]}],
         "condition": {"query": {"items": [{"types": ["other"]}]}, "after": after},
     }
 
 
-async def test_a_follower_takes_every_position_that_its_leader_has_told(cluster: InProcessCluster) -> None:
-    """Also one that it has not got to, and though the read asks for no more than is there."""
+async def test_a_follower_accepts_every_position_that_its_leader_has_returned(
+    cluster: InProcessCluster,
+) -> None:
+    """This includes positions that the follower has not applied yet, even in a local read."""
     leader = await cluster.grow(2)
     follower = cluster.up["n2"].board
     for number in range(20):
         position = (await leader.board.append("s", number)).json["position"]
         read = await follower.call("GET", f"/v1/events?after={position}&consistency=local")
         assert (read.status, read.json["events"]) == (200, []), read.body
-    for board in (leader.board, follower):
-        position = (await board.append("s", 1)).json["position"]
+    for node in (leader.board, follower):
+        position = (await node.append("s", 1)).json["position"]
         for other in (follower, leader.board):
             assert (await other.call("POST", "/v1/append", condition(position))).status == 201
     refused = await follower.call("POST", "/v1/append", condition(1_000))
@@ -47,7 +49,9 @@ async def test_a_follower_takes_every_position_that_its_leader_has_told(cluster:
     assert refused.json["head"] == leader.node.node.store("main").head
 
 
-async def test_who_saw_events_that_a_recovered_board_lacks_is_told(cluster: InProcessCluster) -> None:
+async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_error(
+    cluster: InProcessCluster,
+) -> None:
     await cluster.grow()
     leader = await cluster.leader()
     away = next(node_id for node_id in cluster.up if cluster.up[node_id] is not leader)
@@ -82,5 +86,5 @@ async def test_who_saw_events_that_a_recovered_board_lacks_is_told(cluster: InPr
     await last.change("join", address=cluster.peer_address("n9"))
     await cluster.ready("n9")
     for member in (last, joined):
-        answer = await member.board.call("GET", "/v1/events?after=4", headers={"Shoal-History": history})
-        assert (answer.status, answer.headers["Shoal-History"]) == (200, history)
+        response = await member.board.call("GET", "/v1/events?after=4", headers={"Shoal-History": history})
+        assert (response.status, response.headers["Shoal-History"]) == (200, history)

@@ -1,4 +1,4 @@
-"""Keys of members: which count, over renewals, removals, wiped boards and new leaders. Real TLS, real HTTP."""
+"""Which keys of members are valid after renewals, removals, wipes and leader changes, over real TLS and HTTP."""
 
 from __future__ import annotations
 
@@ -23,10 +23,8 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
-async def test_a_key_that_was_renewed_lets_nobody_in_any_more(
-    cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Whoever copied the old key, or a card with it, is out as soon as the members know the new one."""
+async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pytest.LogCaptureFixture) -> None:
+    """A copy of the old key is refused as soon as the members know the new key."""
     leader = await cluster.grow()
     tls_dir = cluster.directory / "tls" / "n2"
     old = await asyncio.to_thread(load_identity, tls_dir)
@@ -38,44 +36,44 @@ async def test_a_key_that_was_renewed_lets_nobody_in_any_more(
         assert member is not None
         return member.key_hash
 
-    board = cluster.up["n2"].node
-    board._use_identity(new)  # as KeyWatch does: no connection ends for that
+    node = cluster.up["n2"].node
+    node._use_identity(new)  # Like KeyWatch, this closes no connection.
     await until(lambda: known() == new.key_hash)
     await until(lambda: all(member.node.is_alive("n2") for member in cluster.up.values()))
-    board._use_identity(old)
+    node._use_identity(old)
     for link in [link for member in cluster.up.values() for link in member.node.transport._links]:
         link.end()
     await until(lambda: not leader.node.is_alive("n2"))
     with caplog.at_level(logging.WARNING, "shoal.cluster"):
         await until(lambda: "a replaced key of n2" in caplog.text)
     assert known() == new.key_hash
-    await until(lambda: "its key was replaced by a newer one" in str(board.obstacle()))
-    assert not board.watch.removed
-    board._use_identity(new)
+    await until(lambda: "its key was replaced by a newer one" in str(node.obstacle()))
+    assert not node.watch.removed
+    node._use_identity(new)
     await until(lambda: leader.node.is_alive("n2"))
 
 
-async def test_a_new_leader_that_knows_the_old_key_only_brings_it_not_back(cluster: InProcessCluster) -> None:
-    """Another leader has heard of the new one, and had it agreed upon: whoever holds the old one would be in again."""
+async def test_a_new_leader_that_saw_only_the_old_key_does_not_restore_it(cluster: InProcessCluster) -> None:
+    """An earlier leader has committed the new key. Restoring the old key would admit anyone who holds it."""
     leader = await cluster.grow()
-    heard = leader.node.members.discovered["n2"]
+    old_peer = leader.node.members.discovered["n2"]
     tls_dir = cluster.directory / "tls" / "n2"
     await asyncio.to_thread(partial(issue, cluster.authority, "n2", tls_dir, renew=True))
     new = await asyncio.to_thread(load_identity, tls_dir)
     cluster.up["n2"].node._use_identity(new)
     members = leader.node.members
-    await until(lambda: retired(leader, "n2", heard.key_hash))
-    members.discovered["n2"] = heard
+    await until(lambda: retired(leader, "n2", old_peer.key_hash))
+    members.discovered["n2"] = old_peer
     await members.reconcile()
     member = members.find("n2")
     assert member is not None
     assert member.key_hash == new.key_hash
-    assert retired(leader, "n2", heard.key_hash)
+    assert retired(leader, "n2", old_peer.key_hash)
 
 
 @pytest.mark.soak
-async def test_boards_that_come_back_with_new_keys_find_together(cluster: InProcessCluster) -> None:
-    """Power was cut before anybody had heard of them: no lock-out, since their authority vouches for them."""
+async def test_nodes_that_restart_with_new_keys_form_a_cluster_again(cluster: InProcessCluster) -> None:
+    """No member has seen the new keys before the restart, but the certificate authority vouches for them."""
     await cluster.grow()
     old = {}
     for node_id in ("n1", "n2", "n3"):
@@ -87,11 +85,11 @@ async def test_boards_that_come_back_with_new_keys_find_together(cluster: InProc
         await cluster.start(node_id)
     leader = await cluster.leader()
     for node_id, before in old.items():
-        await until(lambda node_id=node_id, before=before: retired(leader, node_id, before.key_hash))  # type: ignore[misc] # bound now
+        await until(lambda node_id=node_id, before=before: retired(leader, node_id, before.key_hash))  # type: ignore[misc] # default argument
 
 
 @pytest.mark.soak
-async def test_a_key_that_was_renewed_stays_out_when_the_board_is_wiped_and_added_again(
+async def test_a_replaced_key_stays_refused_when_the_node_is_wiped_and_added_again(
     cluster: InProcessCluster,
 ) -> None:
     leader = await cluster.grow()
@@ -111,10 +109,10 @@ async def test_a_key_that_was_renewed_stays_out_when_the_board_is_wiped_and_adde
 
 
 @pytest.mark.soak
-async def test_the_key_of_a_removed_board_is_not_that_of_another_with_its_name(
+async def test_the_key_of_a_removed_node_is_refused_for_a_new_node_with_its_name(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Whoever has the removed board, and learns what data the new one has, could stand in for it."""
+    """Otherwise anyone with the removed board could impersonate the new node after learning its incarnation."""
     leader = await cluster.grow()
     tls_dir = cluster.directory / "tls" / "n3"
     old = await asyncio.to_thread(load_identity, tls_dir)
@@ -127,7 +125,7 @@ async def test_the_key_of_a_removed_board_is_not_that_of_another_with_its_name(
     new = await asyncio.to_thread(load_identity, tls_dir)
     await until(lambda: "n3" in members.discovered and members.discovered["n3"].key_hash == new.key_hash)
     thief = structs.replace(members.discovered["n3"], key_hash=old.key_hash)
-    assert not members.on_hello(thief), "it would be added in the place of the new board"
+    assert not members.on_hello(thief), "the old key would be added in place of the new node"
     await leader.change("join", node_id="n3")
     await until(lambda: voters(leader) == 3)
     assert retired(leader, "n3", old.key_hash)
@@ -138,7 +136,7 @@ async def test_the_key_of_a_removed_board_is_not_that_of_another_with_its_name(
     assert caplog.text.count(f"refused a connection from {thief.address} with a replaced key of n3") == 1
 
 
-async def test_a_removed_board_is_added_again_with_its_key(
+async def test_a_removed_node_is_added_again_with_its_key(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.grow()
@@ -156,28 +154,28 @@ async def test_a_removed_board_is_added_again_with_its_key(
 
 
 def retired(leader: Member, node_id: str, key_hash: bytes) -> bool:
-    """Whether the leader takes this key of a member no more."""
+    """Whether the leader has retired this key of a member."""
     members = leader.node.members
     return members.find(node_id) is not None and is_retired(members.configuration, key_hash)
 
 
-async def test_a_key_that_nobody_has_said_hello_with_is_not_served(
+async def test_a_key_that_was_never_used_in_a_hello_is_refused_for_http(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:
-    """The authority certified it; that it is the board's own is known when the board has come with it."""
+    """The authority certified the key, but only a hello shows that the member itself uses it."""
     leader = await cluster.grow(2)
     await asyncio.to_thread(partial(issue, cluster.authority, "n2", tmp_path / "other"))
     other = await asyncio.to_thread(load_identity, tmp_path / "other")
     own = await asyncio.to_thread(load_identity, cluster.directory / "tls" / "n2")
     host, port = cluster.peer_address("n1").split(":")
-    answers = []
+    responses = []
     for identity in (own, other):
         reader, writer = await asyncio.open_connection(host, int(port), ssl=identity.http, server_hostname="")
         writer.write(b"GET /livez HTTP/1.1\r\nHost: n1\r\nConnection: close\r\n\r\n")
         try:
-            answers.append(await reader.read(5))
+            responses.append(await reader.read(5))
         except ConnectionError:
-            answers.append(b"")
+            responses.append(b"")
         writer.close()
-    assert answers == [b"HTTP/", b""]
+    assert responses == [b"HTTP/", b""]
     assert voters(leader) == 2

@@ -1,4 +1,4 @@
-"""A board that stored larger events than a cluster takes, and then becomes one of a cluster."""
+"""A single node stores events larger than a cluster accepts, and then becomes a member of a cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from tests.support.fixtures.cluster import in_process_cluster, until, voters
 
 
 @pytest.mark.soak
-async def test_others_get_what_no_frame_can_carry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_event_larger_than_a_frame_does_not_stop_a_new_member_from_catching_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         alone = Config(
             data_dir=cluster.directory / "n1",

@@ -1,4 +1,4 @@
-"""Members come and go: three boards in one loop, over real TLS and HTTP."""
+"""Adding and removing members, with three nodes on one event loop over real TLS and HTTP."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         yield made
 
 
-async def test_one_board_grows_to_three(cluster: InProcessCluster) -> None:
+async def test_one_node_grows_to_three(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     view = await leader.view()
     assert (view["cluster_id"], view["leader"], view["role"]) == ("reef", "n1", "leader")
@@ -49,8 +49,8 @@ async def test_one_board_grows_to_three(cluster: InProcessCluster) -> None:
         assert (await member.board.call("GET", "/readyz")).status == 200
 
 
-async def test_a_member_does_not_run_as_a_board_alone(cluster: InProcessCluster) -> None:
-    """It would answer, and neither lead nor hear of a leader."""
+async def test_a_member_refuses_to_start_in_single_mode(cluster: InProcessCluster) -> None:
+    """In single mode it would accept requests, but could neither lead nor find a leader."""
     leader = await cluster.grow(2)
     await leader.board.append("s", 1)
     await cluster.stop("n2")
@@ -60,17 +60,17 @@ async def test_a_member_does_not_run_as_a_board_alone(cluster: InProcessCluster)
     await cluster.ready("n2")
 
 
-async def test_a_board_that_lags_for_long_is_told_why_that_may_be(
+async def test_a_node_that_lags_for_long_reports_a_possible_cause(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watch = (await cluster.grow(1)).node.watch
-    for lag_ms, told in ((6_000, False), (61_000, True)):
+    for lag_ms, explained in ((6_000, False), (61_000, True)):
         monkeypatch.setattr(ClusterMonitor, "lag_ms", lag_ms)
         assert f"{lag_ms // 1000} s behind" in str(watch.obstacle())
-        assert ("an old copy of its card" in str(watch.obstacle())) is told
+        assert ("an old copy of its card" in str(watch.obstacle())) is explained
 
 
-async def test_an_empty_board_says_what_it_waits_for(
+async def test_an_empty_node_logs_what_it_waits_for(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.INFO, "shoal.cluster"):
@@ -83,11 +83,13 @@ async def test_an_empty_board_says_what_it_waits_for(
         await until(lambda: "this node is a member of the cluster now" in caplog.text)
 
 
-async def test_a_store_that_has_not_come_yet_is_no_missing_one(cluster: InProcessCluster) -> None:
-    """A client that is told "not found" gives up; one that is told of no leader asks again, or elsewhere."""
+async def test_a_store_that_is_not_replicated_yet_is_not_reported_as_missing(
+    cluster: InProcessCluster,
+) -> None:
+    """A client gives up after "not found", but retries or asks another node after "no leader"."""
     await cluster.grow()
     behind = cluster.up["n2"]
-    store = behind.node.node._stores._open.pop("main")  # as in a life in which nothing was heard of yet
+    store = behind.node.node._stores._open.pop("main")  # Simulate a node that has just started.
     reply = await behind.board.call("GET", "/v1/streams/s?consistency=local")
     assert (reply.status, reply.code) == (503, "no-leader")
     other = await behind.board.call("GET", "/v1/stores/other/streams/s?consistency=local")
@@ -95,14 +97,14 @@ async def test_a_store_that_has_not_come_yet_is_no_missing_one(cluster: InProces
     behind.node.node._stores._open["main"] = store
 
 
-async def test_a_follower_passes_changes_on(cluster: InProcessCluster) -> None:
+async def test_a_follower_forwards_membership_changes(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     view = await cluster.up["n2"].change("leave", node_id="n3")
     assert (view["node_id"], len(view["members"])) == ("n1", 2)
     assert voters(leader) == 2
 
 
-async def test_leadership_goes_to_whom_it_is_handed(cluster: InProcessCluster) -> None:
+async def test_leadership_is_transferred_to_the_named_member(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     assert (await leader.change("transfer-leader", node_id="n3"))["leader"] == "n3"
     assert (await cluster.leader()) is cluster.up["n3"]
@@ -111,7 +113,7 @@ async def test_leadership_goes_to_whom_it_is_handed(cluster: InProcessCluster) -
 
 
 @pytest.mark.soak
-async def test_a_removed_board_says_so_and_disturbs_nobody(
+async def test_a_removed_node_reports_its_removal_and_does_not_disrupt_the_cluster(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.grow()
@@ -126,13 +128,13 @@ async def test_a_removed_board_says_so_and_disturbs_nobody(
     assert "shoal cluster add n3" in ready.json["detail"]
     await until(lambda: "this node was removed from the cluster" in caplog.text)
     term = leader.node._driver.term
-    await until(lambda: out.node._driver.core.role == "pre-candidate")  # it would like to lead
+    await until(lambda: out.node._driver.core.role == "pre-candidate")  # It tries to start an election.
     assert (await leader.board.append("s", 1)).status == 201
     assert leader.node._driver.term == term
     assert {m["id"] for m in (await leader.view())["members"]} == {"n1", "n2"}
 
 
-async def test_a_removed_leader_hands_over_and_is_out(cluster: InProcessCluster) -> None:
+async def test_a_removed_leader_transfers_leadership_and_leaves(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     assert (await first.board.append("s", 1)).status == 201
     await first.change("leave", node_id="n1")
@@ -145,7 +147,7 @@ async def test_a_removed_leader_hands_over_and_is_out(cluster: InProcessCluster)
     await gone.stack.aclose()
 
 
-async def test_a_removed_board_with_its_data_is_not_added_again(cluster: InProcessCluster) -> None:
+async def test_a_removed_node_with_its_data_is_not_added_again(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     await leader.change("leave", node_id="n3")
     await cluster.stop("n3")
@@ -160,7 +162,7 @@ async def test_a_removed_board_with_its_data_is_not_added_again(cluster: InProce
 
 
 @pytest.mark.soak
-async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
+async def test_a_discovered_node_that_was_turned_off_is_eventually_forgotten(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow(2)
@@ -169,7 +171,9 @@ async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
     await cluster.stop("n3")
     for _ in range(3):
         leader.node.members.forget_gone()
-    assert [met["id"] for met in (await leader.view())["met"]] == ["n3"], "it may only be starting anew"
+    assert [discovered["id"] for discovered in (await leader.view())["met"]] == ["n3"], (
+        "the node may only be restarting"
+    )
     monkeypatch.setattr(cluster_members, "SILENT_MS", 0)
     await until(lambda: not leader.node.members.non_members())
     assert leader.node.members.find("n2") is not None
@@ -178,7 +182,7 @@ async def test_a_board_that_was_met_and_turned_off_is_forgotten_after_a_while(
     await until(leader.node.members.non_members)
 
 
-async def test_a_wiped_board_is_added_in_place_of_what_it_was(cluster: InProcessCluster) -> None:
+async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     assert (await leader.board.append("s", 1)).status == 201
     before = leader.node.members.find("n3")
@@ -201,26 +205,26 @@ async def test_a_wiped_board_is_added_in_place_of_what_it_was(cluster: InProcess
     assert [event["data"] for event in read.json["events"]] == [1]
 
 
-async def test_a_name_that_is_taken_by_a_living_board_is_refused(cluster: InProcessCluster) -> None:
+async def test_the_name_of_a_running_member_is_refused(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     again = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n2"})
     assert (again.status, again.code) == (409, "already-exists")
 
 
-async def test_a_learner_stays_one_until_it_is_promoted(cluster: InProcessCluster) -> None:
+async def test_a_learner_remains_a_learner_until_it_is_promoted(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
     await cluster.start("n2")
     await leader.change("join", address=cluster.peer_address("n2"), role="learner")
     await cluster.ready("n2")
     await until(lambda: leader.node._driver.core.followers()["n2"][0] >= leader.node._driver.commit_index)
-    for _ in range(3):  # the leader has looked at its members since
+    for _ in range(3):  # Give the leader several chances to promote it.
         await leader.node.members.reconcile()
     assert (await leader.view())["members"][1]["role"] == "learner"
     await leader.change("promote", node_id="n2")
     assert (await leader.view())["members"][1]["role"] == "follower"
 
 
-async def test_nobody_is_added_whom_nobody_met(
+async def test_an_undiscovered_node_is_not_added(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shoal.cluster.members.DISCOVERY_TIMEOUT_S", 0.05)
@@ -231,7 +235,7 @@ async def test_nobody_is_added_whom_nobody_met(
 
 
 @pytest.mark.parametrize("address", ["garbage", "127.0.0.1:99999", "127.0.0.1"])
-async def test_what_is_no_address_is_refused_at_once(cluster: InProcessCluster, address: str) -> None:
+async def test_an_invalid_address_is_refused_immediately(cluster: InProcessCluster, address: str) -> None:
     leader = await cluster.grow(1)
     reply = await leader.board.call("POST", "/v1/cluster/join", {"address": address})
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "address")
@@ -244,11 +248,11 @@ async def test_a_leader_is_not_added_to_itself(cluster: InProcessCluster) -> Non
 
 
 @pytest.mark.soak
-async def test_a_board_that_was_removed_and_wiped_is_added_at_once(cluster: InProcessCluster) -> None:
-    """What the leader remembers of it is of its life before."""
+async def test_a_node_that_was_removed_and_wiped_can_be_added_immediately(cluster: InProcessCluster) -> None:
+    """The leader still has the hello from before the wipe."""
     leader = await cluster.grow()
-    met = leader.node.members.discovered["n3"]
-    remembered = structs.replace(met, hello=structs.replace(met.hello, empty=False))
+    discovered = leader.node.members.discovered["n3"]
+    remembered = structs.replace(discovered, hello=structs.replace(discovered.hello, empty=False))
     await leader.change("leave", node_id="n3")
     await cluster.stop("n3")
     await cluster.wipe("n3")
@@ -259,20 +263,20 @@ async def test_a_board_that_was_removed_and_wiped_is_added_at_once(cluster: InPr
 
 
 @pytest.mark.soak
-async def test_who_does_not_take_over_in_time_may_still_do_so(
+async def test_a_leadership_transfer_that_times_out_has_an_unknown_outcome(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow()
     driver: Any = cluster.up["n2"].node._driver
-    monkeypatch.setattr(driver, "receive", lambda *_: None)  # it hears, and does nothing yet
+    monkeypatch.setattr(driver, "receive", lambda *_: None)  # It receives messages but ignores them.
     reply = await leader.board.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})
     assert (reply.status, reply.code, reply.json["outcome"]) == (503, "unavailable", "unknown")
 
 
-async def test_without_a_leader_for_long_nothing_waits(
+async def test_requests_fail_immediately_after_a_long_time_without_a_leader(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What is refused at once was not applied for sure; who waits to the end of its time knows nothing."""
+    """An immediate refusal shows that the request was not applied, whereas a timeout leaves the outcome unknown."""
     monkeypatch.setattr(leadership, "PATIENCE_MS", 0)
     leader = await cluster.grow()
     await leader.board.append("s", 1)
@@ -293,7 +297,7 @@ async def test_without_a_leader_for_long_nothing_waits(
 
 
 @pytest.mark.soak
-async def test_a_removed_board_says_so_to_whoever_writes(
+async def test_a_removed_node_refuses_writes_with_the_reason(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leadership, "PATIENCE_MS", 0)
@@ -306,7 +310,7 @@ async def test_a_removed_board_says_so_to_whoever_writes(
     assert "this node was removed from the cluster" in refused.json["detail"]
 
 
-async def test_the_last_to_end_waits_for_nobody(cluster: InProcessCluster) -> None:
+async def test_the_last_node_stops_without_waiting_for_a_quorum(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(2)
     await cluster.stop("n2")
     never = leader.node.node.sequencer.submit(CreateStore("more"), 0, timeout_ms=60_000)
@@ -316,7 +320,7 @@ async def test_the_last_to_end_waits_for_nobody(cluster: InProcessCluster) -> No
     assert isinstance(caught.value, NoLeader) or caught.value.outcome == "unknown"
 
 
-async def test_the_last_voter_stays(cluster: InProcessCluster) -> None:
+async def test_the_last_voter_cannot_be_removed(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
     reply = await leader.board.call("POST", "/v1/cluster/leave", {"node_id": "n1"})
     assert (reply.status, reply.code) == (400, "invalid-request")
@@ -324,7 +328,7 @@ async def test_the_last_voter_stays(cluster: InProcessCluster) -> None:
 
 
 @pytest.mark.soak
-async def test_who_adds_a_wiped_board_is_told_when_only_half_of_it_was_done(
+async def test_a_partly_completed_add_of_a_wiped_node_is_reported(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader = await cluster.grow()
@@ -345,10 +349,10 @@ async def test_who_adds_a_wiped_board_is_told_when_only_half_of_it_was_done(
     await until(lambda: voters(leader) == 3)
 
 
-async def test_a_defect_in_what_a_node_does_each_second_ends_the_node(
+async def test_an_exception_in_the_periodic_task_stops_the_node(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node that goes on without it would look alive and do nothing."""
+    """A node that continued without this task would appear healthy and do nothing."""
     member = await cluster.grow(1)
 
     def breaks() -> None:
@@ -360,7 +364,7 @@ async def test_a_defect_in_what_a_node_does_each_second_ends_the_node(
     assert "in breaks" in caplog.text
 
 
-async def test_a_follower_tells_how_far_each_board_is(cluster: InProcessCluster) -> None:
+async def test_a_follower_reports_the_progress_of_every_member(cluster: InProcessCluster) -> None:
     await cluster.grow(2)
     view = (await cluster.up["n2"].board.call("GET", "/v1/cluster/progress")).json
     assert view["node_id"] == "n1"
@@ -403,7 +407,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     assert (early.status, early.json["outcome"]) == (503, "not-applied")
     assert "n2 runs a release" in early.json["detail"]
     monkeypatch.setattr(cluster_node, "LATEST_LEVEL", later)
-    for node_id in ("n2", "n3"):  # they are updated
+    for node_id in ("n2", "n3"):  # Update these nodes.
         await cluster.stop(node_id)
         await cluster.start(node_id)
         await cluster.ready(node_id)
@@ -411,7 +415,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     assert members.configuration.feature_level == now, "nobody has confirmed it"
     other = await leader.board.call("POST", "/v1/cluster/confirm", {"level": now})
     assert (other.status, other.code) == (400, "invalid-request")
-    for _ in range(2):  # it may be repeated
+    for _ in range(2):  # Confirming is idempotent.
         confirmed = await cluster.up["n2"].board.call("POST", "/v1/cluster/confirm", {"level": later})
         assert (confirmed.status, confirmed.json["confirmed"]) == (200, later)
     monkeypatch.setattr(cluster_node, "LATEST_LEVEL", now)

@@ -1,4 +1,4 @@
-"""A member whose card was put into another board waits for one command; on the same machine it waits for nothing."""
+"""A member whose card is moved to another board waits until it is accepted. On the same board it does not wait."""
 
 from __future__ import annotations
 
@@ -25,19 +25,19 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 def edit_record(
     cluster: InProcessCluster, node_id: str, *, forgets: str, hardware_only: bool = False
 ) -> None:
-    """Take what a stopped board knows of itself or another out of its file."""
+    """Removes a node's entry, or only its hardware, from a stopped node's record of member starts."""
     path = cluster.directory / node_id / MEMBER_STARTS_FILE
     record = json.loads(path.read_bytes())
-    life = next(each for each in record["lives"] if each["node_id"] == forgets)
-    record["lives"].remove(life)
-    assert life.pop("hardware")
+    entry = next(each for each in record["lives"] if each["node_id"] == forgets)
+    record["lives"].remove(entry)
+    assert entry.pop("hardware")
     if hardware_only:
-        record["lives"].append(life)
+        record["lives"].append(entry)
     path.write_text(json.dumps(record))
 
 
 async def move(cluster: InProcessCluster, node_id: str) -> Member:
-    """Put a board's card into another machine, which also has another address."""
+    """Moves a node's card to another board, which also has another address."""
     await cluster.stop(node_id)
     cluster.serials[node_id] = (f"another board for {node_id}",)
     del cluster._peers[node_id]
@@ -48,13 +48,13 @@ def waits(member: Member) -> bool:
     return member.node.stale_members.instance.hardware.waits
 
 
-async def shoal(member: Member, *words: str) -> str:
-    """What a command prints that asks one board."""
-    result = await asyncio.to_thread(run, *words, "--url", member.board.url)
+async def shoal(member: Member, *arguments: str) -> str:
+    """Runs a command against one node and returns its output."""
+    result = await asyncio.to_thread(run, *arguments, "--url", member.board.url)
     return result.stdout + result.stderr
 
 
-async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
+async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any_node(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = await cluster.grow()
@@ -62,12 +62,12 @@ async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
     third = await move(cluster, "n3")
     await until(lambda: waits(third))
     await first.board.append("s", 1)
-    told = third.node.view()["conflict"]
-    assert f"it is at {cluster.peer_address('n3')}, and was at {before}. Until you accept that" in told
-    assert "`shoal cluster accept n3`" in told
+    message = third.node.view()["conflict"]
+    assert f"it is at {cluster.peer_address('n3')}, and was at {before}. Until you accept that" in message
+    assert "`shoal cluster accept n3`" in message
     ready = await third.board.call("GET", "/readyz")
-    assert (ready.status, ready.json["detail"]) == (503, told)
-    await until(lambda: told in caplog.text)
+    assert (ready.status, ready.json["detail"]) == (503, message)
+    await until(lambda: message in caplog.text)
     for member in (first, third):
         assert "shoal cluster accept n3" in await shoal(member, "cluster", "status")
         assert "shoal cluster accept n3" in await shoal(member, "doctor")
@@ -89,8 +89,10 @@ async def test_a_member_on_other_hardware_waits_for_one_command_at_any_board(
 
 
 @pytest.mark.soak
-async def test_the_others_remember_what_a_card_does_not(cluster: InProcessCluster) -> None:
-    """Also one that remembers nothing hears that the board waits, and may be asked."""
+async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
+    cluster: InProcessCluster,
+) -> None:
+    """A member without a record also learns that the node is waiting, and can accept it."""
     await cluster.grow()
     await cluster.stop("n3")
     edit_record(cluster, "n3", forgets="n3")
@@ -106,10 +108,10 @@ async def test_the_others_remember_what_a_card_does_not(cluster: InProcessCluste
     await cluster.ready("n3")
 
 
-async def test_who_waits_acknowledges_nothing_to_boards_that_would_count_it(
+async def test_a_waiting_member_acknowledges_nothing_to_nodes_that_would_count_it(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An earlier release refuses nobody for his hardware."""
+    """Earlier releases do not refuse a member because of its hardware."""
     first = await cluster.grow()
     for node_id in ("n1", "n2"):
         monkeypatch.setattr(cluster.up[node_id].node.stale_members, "objection", lambda _: None)
@@ -118,7 +120,7 @@ async def test_who_waits_acknowledges_nothing_to_boards_that_would_count_it(
     had = third.node._driver.core.log.last_index
     await first.board.append("s", 1)
     await cluster.stop("n2")
-    await until(lambda: first.node._driver.leader is None)  # as nobody confirms that it leads
+    await until(lambda: first.node._driver.leader is None)  # The leader has lost its quorum.
     assert (waits(third), third.node._driver.core.log.last_index) == (True, had)
     await third.change("accept", node_id="n3")
     await until(lambda: third.node._driver.core.log.last_index > had)
@@ -145,7 +147,9 @@ async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(
 
 
 @pytest.mark.soak
-async def test_nobody_is_sent_to_recover_from_a_board_that_only_waits(cluster: InProcessCluster) -> None:
+async def test_recovery_is_not_suggested_when_a_member_only_waits_to_be_accepted(
+    cluster: InProcessCluster,
+) -> None:
     first = await cluster.grow(2)
     await move(cluster, "n2")
     await until(lambda: "needed" in str(first.node.obstacle()) and first.node.view()["conflict"])
@@ -159,7 +163,7 @@ async def test_nobody_is_sent_to_recover_from_a_board_that_only_waits(cluster: I
         await cluster.ready(node_id)
 
 
-async def test_who_goes_on_alone_after_all_others_are_destroyed_waits_no_more(
+async def test_a_waiting_member_stops_waiting_after_it_recovers_the_cluster(
     cluster: InProcessCluster,
 ) -> None:
     await cluster.grow(2)
@@ -173,7 +177,7 @@ async def test_who_goes_on_alone_after_all_others_are_destroyed_waits_no_more(
 
 
 @pytest.mark.parametrize("now", [("board 3", "another"), ("another", "network 3"), ()], ids=str)
-async def test_a_machine_that_is_the_same_or_unknown_waits_for_nothing(
+async def test_a_member_on_the_same_or_unknown_hardware_does_not_wait(
     cluster: InProcessCluster, now: tuple[str, ...]
 ) -> None:
     await cluster.grow()
@@ -185,8 +189,8 @@ async def test_a_machine_that_is_the_same_or_unknown_waits_for_nothing(
 
 
 @pytest.mark.soak
-async def test_who_is_remembered_without_hardware_moves_without_a_question(cluster: InProcessCluster) -> None:
-    """As after an update: an earlier release kept nothing of it."""
+async def test_a_member_recorded_without_hardware_moves_without_waiting(cluster: InProcessCluster) -> None:
+    """This is the state after an update, because earlier releases did not record the hardware."""
     await cluster.grow()
     for node_id in ("n1", "n2", "n3"):
         await cluster.stop(node_id)
@@ -200,7 +204,7 @@ async def test_who_is_remembered_without_hardware_moves_without_a_question(clust
 
 
 @pytest.mark.soak
-async def test_an_old_copy_in_another_machine_is_accepted_and_learns_what_it_forgot(
+async def test_an_old_copy_on_other_hardware_is_accepted_and_catches_up(
     cluster: InProcessCluster,
 ) -> None:
     first = await cluster.grow()

@@ -1,4 +1,4 @@
-"""A board whose state differs from the leader's takes itself out, and comes back with a copy."""
+"""A node whose state differs from the leader's stops, and rejoins with a copy of the leader's databases."""
 
 from __future__ import annotations
 
@@ -29,26 +29,27 @@ async def append(member: Member, count: int, first: int = 0) -> None:
 
 
 async def quarantined(cluster: InProcessCluster) -> Member:
-    """The leader of three; n3 had another state, and has ended."""
+    """Makes n3 of three nodes diverge and stop, and returns the leader."""
     first = await cluster.grow()
     await append(first, 6)
-    odd = cluster.up["n3"]
+    diverged = cluster.up["n3"]
     await until(
         lambda: (
-            odd.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
+            diverged.node.node.sequencer.decider.applied_index
+            == first.node.node.sequencer.decider.applied_index
         )
     )
-    odd.node.node.sequencer.decider.stores["main"].state.position += 1
+    diverged.node.node.sequencer.decider.stores["main"].state.position += 1
     await append(first, 6, 6)
-    await until(odd.node.node.failed.done)
-    error = odd.node.node.failed.exception()
+    await until(diverged.node.node.failed.done)
+    error = diverged.node.node.failed.exception()
     assert isinstance(error, StateDiverged)
     await cluster.stop("n3")
     assert [m.node.node.failed.done() for m in cluster.up.values()] == [False, False]
     return first
 
 
-async def test_a_board_that_differs_ends_and_comes_back_with_a_copy(cluster: InProcessCluster) -> None:
+async def test_a_diverged_node_stops_and_rejoins_with_a_copy(cluster: InProcessCluster) -> None:
     first = await quarantined(cluster)
     back = await cluster.start("n3")
     refused = await back.board.call("GET", LOCAL)
@@ -71,7 +72,7 @@ async def test_a_board_that_differs_ends_and_comes_back_with_a_copy(cluster: InP
     assert list((cluster.directory / "n3" / "db").glob("quarantine-*/DIVERGED"))
 
 
-async def test_it_has_nothing_until_the_copy_is_there_however_often_it_starts(
+async def test_a_quarantined_node_has_no_stores_until_the_copy_arrives_even_after_restarts(
     cluster: InProcessCluster,
 ) -> None:
     await quarantined(cluster)
@@ -86,7 +87,7 @@ async def test_it_has_nothing_until_the_copy_is_there_however_often_it_starts(
 
 
 @pytest.mark.soak
-async def test_it_votes_and_does_not_lead(cluster: InProcessCluster) -> None:
+async def test_a_quarantined_node_votes_but_does_not_lead(cluster: InProcessCluster) -> None:
     await quarantined(cluster)
     await cluster.stop("n1")
     await cluster.stop("n2")
@@ -97,13 +98,13 @@ async def test_it_votes_and_does_not_lead(cluster: InProcessCluster) -> None:
     await append(second, 2, 12)
 
 
-async def test_a_board_whose_databases_are_damaged_comes_back_with_a_copy(cluster: InProcessCluster) -> None:
-    """Its journal no longer holds everything, but the others do."""
+async def test_a_node_with_damaged_databases_rejoins_with_a_copy(cluster: InProcessCluster) -> None:
+    """The node's journal is truncated, so only the other members have all the data."""
     first = await cluster.grow(**{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 10})
     for number in range(150):
         assert (await first.board.append("s", "x" * 1_000 + str(number))).status == 201
-    hurt = cluster.up["n3"].node.node
-    await until(lambda: hurt._journal.first_index > 1)
+    damaged = cluster.up["n3"].node.node
+    await until(lambda: damaged._journal.first_index > 1)
     await cluster.stop("n3")
     directory = cluster.directory / "n3" / "db" / "g1"
     (path,) = directory.glob("main-*.db")

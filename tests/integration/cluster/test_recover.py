@@ -1,4 +1,4 @@
-"""A quorum is destroyed: what the last board says, and how it goes on alone."""
+"""After the permanent loss of a quorum, the last node reports the loss and can be recovered alone."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
     assert (await last.board.append("s", 5)).status == 201
 
     await cluster.stop("n2")
-    last = await cluster.start("n2")  # it is so after a restart, too
+    last = await cluster.start("n2")  # The recovery survives a restart.
     await cluster.ready("n2")
     for node_id in ("n1", "n4"):
         await cluster.start(node_id)
@@ -51,33 +51,33 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
         await cluster.ready(node_id)
     await until(lambda: voters(last) == 3)
     for node_id in ("n1", "n2", "n4"):
-        await until(lambda node_id=node_id: cluster.up[node_id].node.node.store("main").head == 6)  # type: ignore[misc] # bound now
+        await until(lambda node_id=node_id: cluster.up[node_id].node.node.store("main").head == 6)  # type: ignore[misc] # default argument
         read = await cluster.up[node_id].board.call("GET", "/v1/streams/s?consistency=local")
         assert [event["data"] for event in read.json["events"]] == list(range(6))
 
 
 @pytest.mark.parametrize(
-    ("body", "word"),
+    ("body", "text"),
     [
         ({"node_id": "n2", "cluster_id": "reef"}, "another name was typed"),
         ({"node_id": "n1", "cluster_id": "reed"}, "another name was typed"),
         ({"node_id": "n1", "cluster_id": "reef"}, "the cluster has a quorum"),
     ],
 )
-async def test_recovering_is_refused_where_it_would_harm(
-    cluster: InProcessCluster, body: dict[str, Any], word: str
+async def test_recovery_is_refused_with_wrong_names_or_a_quorum(
+    cluster: InProcessCluster, body: dict[str, Any], text: str
 ) -> None:
     leader = await cluster.grow(2)
     refused = await leader.board.call("POST", "/v1/cluster/recover", body)
     assert (refused.status, refused.code) == (400, "invalid-request")
-    assert word in refused.json["detail"]
+    assert text in refused.json["detail"]
     assert voters(leader) == 2
 
 
-async def test_a_board_that_the_others_removed_is_not_recovered_beside_them(
+async def test_a_node_that_the_others_removed_cannot_be_recovered(
     cluster: InProcessCluster,
 ) -> None:
-    """It was away then, and its own log still says that it is a member."""
+    """The node was down when it was removed, so its own log still lists it as a member."""
     leader = await cluster.grow()
     await cluster.stop("n3")
     await leader.change("leave", node_id="n3")
@@ -92,7 +92,7 @@ async def test_a_board_that_the_others_removed_is_not_recovered_beside_them(
 
 
 async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster) -> None:
-    heard: list[tuple[str, ...]] = []
+    received: list[tuple[str, ...]] = []
     names = [
         telemetry.CLUSTER_QUORUM_LOST,
         telemetry.CLUSTER_QUORUM_RESTORED,
@@ -100,7 +100,7 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster
         telemetry.CLUSTER_NODE_DOWN,
     ]
     leader = await cluster.grow(2)
-    telemetry.attach("test", names, lambda event, *_: heard.append(event[2:]))
+    telemetry.attach("test", names, lambda event, *_: received.append(event[2:]))
     try:
         page = (await leader.board.call("GET", "/metrics")).body.decode()
         assert "shoal_is_leader 1.0" in page
@@ -108,19 +108,21 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster
         assert "shoal_peers_connected 1.0" in page
         assert 'shoal_follower_lag_entries{node="n2"}' in page
         await cluster.stop("n2")
-        await until(lambda: ("quorum", "lost") in heard and ("node", "down") in heard)
+        await until(lambda: ("quorum", "lost") in received and ("node", "down") in received)
         page = (await leader.board.call("GET", "/metrics")).body.decode()
         assert "shoal_quorum_margin -1.0" in page
         await cluster.start("n2")
-        await until(lambda: ("quorum", "restored") in heard and ("node", "up") in heard)
+        await until(lambda: ("quorum", "restored") in received and ("node", "up") in received)
     finally:
         telemetry.detach("test")
 
 
-async def test_boards_outside_with_data_are_a_split_brain(cluster: InProcessCluster) -> None:
-    """Who recovers while the others are not destroyed is told, once they are back."""
-    heard: list[Any] = []
-    telemetry.attach("test", [telemetry.CLUSTER_SPLIT_BRAIN_DETECTED], lambda *told: heard.append(told[2]))
+async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: InProcessCluster) -> None:
+    """If the other members still exist after a recovery, their return is reported."""
+    received: list[Any] = []
+    telemetry.attach(
+        "test", [telemetry.CLUSTER_SPLIT_BRAIN_DETECTED], lambda *arguments: received.append(arguments[2])
+    )
     try:
         await cluster.grow()
         await cluster.stop("n1")
@@ -129,12 +131,12 @@ async def test_boards_outside_with_data_are_a_split_brain(cluster: InProcessClus
         await until(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
         await last.change("recover", node_id="n2", cluster_id="reef")
         await cluster.ready("n2")
-        await until(lambda: not last.node.members.discovered)  # nobody is there yet, and so nobody is told of
-        assert heard == []
+        await until(lambda: not last.node.members.discovered)  # No other node runs, so none is reported.
+        assert received == []
         await cluster.start("n1")
         await cluster.start("n3")
-        await until(lambda: heard)
-        assert heard[0]["nodes"] == "n1,n3"
+        await until(lambda: received)
+        assert received[0]["nodes"] == "n1,n3"
         assert {m["id"] for m in (await last.view())["members"]} == {"n2"}
     finally:
         telemetry.detach("test")

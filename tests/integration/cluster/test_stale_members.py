@@ -1,4 +1,4 @@
-"""An old image of a card is put back into a member: what it had confirmed since is forgotten, and must not be lost."""
+"""A member is restored from an old card image. The events that it acknowledged since then must not be lost."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 class Image:
-    """What a stopped board's card held."""
+    """A copy of a stopped node's card."""
 
     def __init__(self, cluster: InProcessCluster, node_id: str) -> None:
         self._card, self._image = cluster.directory / node_id, cluster.directory / f"{node_id}.image"
@@ -32,13 +32,13 @@ class Image:
 
 
 async def streams_of(cluster: InProcessCluster, node_id: str) -> list[int]:
-    """How a board answers for the stream that is appended to, and to one that nobody knows."""
-    board = cluster.up[node_id].board
-    return [(await board.call("GET", f"/v1/streams/{name}")).status for name in ("kept", "unknown")]
+    """The statuses that a node returns for the stream `kept` and for a stream that does not exist."""
+    node = cluster.up[node_id].board
+    return [(await node.call("GET", f"/v1/streams/{name}")).status for name in ("kept", "unknown")]
 
 
 async def grow_and_forget(cluster: InProcessCluster) -> None:
-    """n1 and n2 acknowledge an event that n3 never had; then n2 stops, and its card is as it was before."""
+    """n1 and n2 acknowledge an event that n3 never receives. Then n2 stops and is restored from an older image."""
     first = await cluster.grow()
     await cluster.stop("n2")
     image = Image(cluster, "n2")
@@ -50,8 +50,8 @@ async def grow_and_forget(cluster: InProcessCluster) -> None:
     image.put_back()
 
 
-async def all_is_well(cluster: InProcessCluster) -> None:
-    """All boards have the event, and vote."""
+async def assert_all_caught_up(cluster: InProcessCluster) -> None:
+    """Checks that all nodes have the event and are voters."""
     nodes = [member.node for member in cluster.up.values()]
     await until(lambda: not any(node.stale_members.instance.forgot for node in nodes))
     await until(lambda: all(voters(member) == 3 for member in cluster.up.values()))
@@ -61,10 +61,12 @@ async def all_is_well(cluster: InProcessCluster) -> None:
         assert await streams_of(cluster, node_id) == [200, 404]
 
 
-async def test_an_old_image_that_meets_another_board_first_loses_no_event(cluster: InProcessCluster) -> None:
-    """n3 remembers a later start of n2, and does not begin a history with it that lacks the event.
+async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event(
+    cluster: InProcessCluster,
+) -> None:
+    """n3 remembers a later start of n2, so the two do not elect a leader that lacks the event.
 
-    Nor when the copy was started by itself before, so that the number of its start is new.
+    This holds even if the copy was started alone before, which gives it a new start number.
     """
     await grow_and_forget(cluster)
     await cluster.stop("n1")
@@ -76,12 +78,12 @@ async def test_an_old_image_that_meets_another_board_first_loses_no_event(cluste
     ready = await second.board.call("GET", "/readyz")
     assert (ready.status, "lacks entries that it had acknowledged" in ready.json["detail"]) == (503, True)
     await cluster.start("n1")
-    await all_is_well(cluster)
+    await assert_all_caught_up(cluster)
 
 
 @pytest.mark.soak
-async def test_a_board_that_was_told_that_it_forgot_does_not_forget_that(cluster: InProcessCluster) -> None:
-    """n1 tells n2 and goes; after a restart n2 still gives no vote to n3, which knows nothing of it."""
+async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluster: InProcessCluster) -> None:
+    """n1 informs n2 and stops. After a restart, n2 still does not vote for n3, which has no record of n2."""
     await grow_and_forget(cluster)
     second = await cluster.start("n2")
     await until(lambda: second.node.stale_members.instance.forgot)
@@ -95,11 +97,11 @@ async def test_a_board_that_was_told_that_it_forgot_does_not_forget_that(cluster
     await until(lambda: now_ms() > end_ms)
     assert (second.node._driver.leader, third.node._driver.leader) == (None, None)
     await cluster.start("n1")
-    await all_is_well(cluster)
+    await assert_all_caught_up(cluster)
 
 
-async def test_an_old_image_of_one_of_two_boards_needs_nobody(cluster: InProcessCluster) -> None:
-    """Whatever is committed is on both, so nothing is lost with what one forgets."""
+async def test_an_old_image_in_a_cluster_of_two_catches_up_automatically(cluster: InProcessCluster) -> None:
+    """Both nodes have every committed entry, so nothing is lost if one of them is rolled back."""
     first = await cluster.grow(2)
     await cluster.stop("n2")
     image = Image(cluster, "n2")
@@ -115,7 +117,7 @@ async def test_an_old_image_of_one_of_two_boards_needs_nobody(cluster: InProcess
     assert voters(first) == 2
 
 
-async def test_a_restart_is_no_old_image(cluster: InProcessCluster) -> None:
+async def test_a_restart_is_not_mistaken_for_an_old_image(cluster: InProcessCluster) -> None:
     await cluster.grow()
     grown = cluster.up["n1"].node._driver.core.log.configuration_index
     for node_id in ("n3", "n2", "n1"):

@@ -1,4 +1,4 @@
-"""Subscriptions are one thing, whichever board is asked: a board that lags says nothing of them that is not so."""
+"""Subscriptions are consistent across nodes, and a lagging node never reports an outdated state."""
 
 from __future__ import annotations
 
@@ -28,31 +28,31 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 def lag(member: Member) -> Callable[[], None]:
-    """From now on a board learns what is committed and applies none of it, until the result is called."""
+    """Stops a node from applying committed entries until the returned function is called."""
     driver: Any = member.node._driver
-    hand_out, held = driver._proposals.dispatch, []
+    dispatch, held = driver._proposals.dispatch, []
     driver._proposals.dispatch = lambda entries, _take: held.extend(entries)
 
     def resume() -> None:
-        driver._proposals.dispatch = hand_out
-        hand_out(held, driver.take)
+        driver._proposals.dispatch = dispatch
+        dispatch(held, driver.take)
 
     return resume
 
 
 def known(member: Member) -> Any:
-    """The subscriptions that a board knows, by name."""
+    """The subscriptions that a node knows, by name."""
     return member.node.node.store("main")._context.memory.subscriptions
 
 
 async def stays_open(member: Member, call: asyncio.Task[Any]) -> None:
-    """What the board would have answered at once it would have by now."""
+    """Checks that a call is still pending after the node has had time to respond to it."""
     for _ in range(3):
         assert (await member.board.call("GET", "/livez")).status == 200
     assert not call.done(), call.result().body
 
 
-async def test_what_a_consumer_has_extended_stays_with_it_when_another_board_leads(
+async def test_an_extended_lease_survives_a_leader_change(
     cluster: InProcessCluster,
 ) -> None:
     leader = await cluster.grow()
@@ -79,7 +79,7 @@ COMMANDS = [
     ("POST", "/parked/replay", None, 200),
     ("POST", "/parked/skip", None, 200),
 ]
-"""What changes a subscription through any board."""
+"""The requests that change a subscription through any node."""
 
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS))
@@ -88,60 +88,62 @@ async def test_a_follower_that_lags_misses_no_subscription(
 ) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
-    go_on = lag(follower)
+    resume = lag(follower)
     assert (await leader.board.call("PUT", ONE, ALL)).status == 201
     call = asyncio.create_task(follower.board.call(method, ONE + path, body))
     await stays_open(follower, call)
-    go_on()
+    resume()
     assert (await call).status == status, (await call).body
 
 
 async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
     cluster: InProcessCluster,
 ) -> None:
-    """The others may commit, and answer, before the leader's own disk is done."""
+    """The followers may commit and respond before the leader has written to its own disk."""
     leader = await cluster.grow()
-    go_on = lag(leader)
+    resume = lag(leader)
     assert (await cluster.up["n2"].board.call("PUT", ONE, ALL)).status == 201
     pull = asyncio.create_task(leader.board.call("POST", f"{ONE}/pull", {"wait_ms": 0}))
     await stays_open(leader, pull)
-    go_on()
+    resume()
     assert (await pull).json == {"events": []}
 
 
-async def test_what_is_in_no_board_is_not_found_at_once(cluster: InProcessCluster) -> None:
+async def test_a_missing_subscription_is_reported_as_not_found_on_every_node(
+    cluster: InProcessCluster,
+) -> None:
     await cluster.grow(2)
     for member in cluster.up.values():
         for method, path, body in (("DELETE", "", None), ("POST", "/pull", {"wait_ms": 0})):
             assert (await member.board.call(method, ONE + path, body)).code == "not-found"
 
 
-async def test_changes_of_several_options_at_once_are_all_kept(cluster: InProcessCluster) -> None:
+async def test_concurrent_changes_of_different_options_are_all_kept(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     await leader.board.call("PUT", ONE, ALL)
     await until(lambda: all("s" in known(each) for each in cluster.up.values()))
     changes = {"n1": {"max_retries": 7}, "n2": {"ack_timeout_ms": 7_000}, "n3": {"max_in_flight": 77}}
-    answers = await asyncio.gather(
+    responses = await asyncio.gather(
         *(cluster.up[node_id].board.call("PATCH", ONE, change) for node_id, change in changes.items())
     )
-    assert [answer.status for answer in answers] == [200, 200, 200]
+    assert [response.status for response in responses] == [200, 200, 200]
     found = (await leader.board.call("GET", f"{ONE}?consistency=local")).json
     for change in changes.values():
         assert found | change == found
 
 
-async def test_what_was_parked_through_another_board_is_replayed(cluster: InProcessCluster) -> None:
+async def test_what_was_parked_through_another_node_is_replayed(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
     await leader.board.call("PUT", ONE, ALL)
     await leader.board.append("orders", 1)
     pulled = (await leader.board.call("POST", f"{ONE}/pull", {"wait_ms": 5_000})).json["events"]
-    go_on = lag(follower)
+    resume = lag(follower)
     parked = {"leases": [event["lease"] for event in pulled], "action": "park"}
     assert (await leader.board.call("POST", f"{ONE}/nack", parked)).status == 200
     replay = asyncio.create_task(follower.board.call("POST", f"{ONE}/parked/replay"))
     await stays_open(follower, replay)
-    go_on()
+    resume()
     assert (await replay).json == {"replayed": 1}
 
 
@@ -149,26 +151,27 @@ async def test_what_was_parked_through_another_board_is_replayed(cluster: InProc
 async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_follower_that_lags(
     cluster: InProcessCluster, method: str, path: str, body: Any, status: int
 ) -> None:
-    """What was its own there is, by now, another of the name."""
+    """The subscription that the token may change has been replaced by another one with the same name."""
     leader = await cluster.grow()
     follower = cluster.up["n2"]
-    admin = bearer(await add(cluster.directory / "n1", "admin"))  # the other token will close the leader too
+    # The second token enables authentication on the leader too.
+    admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n2", "append", ["pub"])
     assert (await leader.board.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
     await until(lambda: "s" in known(follower))
-    go_on = lag(follower)
+    resume = lag(follower)
     await leader.board.call("DELETE", ONE, headers=admin)
     await leader.board.call("PUT", ONE, ALL, headers=admin)
     call = asyncio.create_task(follower.board.call(method, ONE + path, body, headers=bearer(text)))
     await stays_open(follower, call)
-    go_on()
+    resume()
     assert ((await call).status, (await call).code) == (403, "forbidden")
     left = (await leader.board.call("GET", f"{ONE}?consistency=local", headers=admin)).json
     assert (left["type"], left["max_retries"], left["checkpoint"]) == ("all", 10, 0)
 
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS[:3]))
-async def test_a_command_that_is_on_its_way_is_for_the_subscription_that_was_seen(
+async def test_a_command_in_flight_applies_only_to_the_subscription_that_was_checked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, method: str, path: str, body: Any, status: int
 ) -> None:
     leader = await cluster.grow()
@@ -177,14 +180,14 @@ async def test_a_command_that_is_on_its_way_is_for_the_subscription_that_was_see
     await until(lambda: "s" in known(follower))
     sequencer: Any = leader.node.node.sequencer
     take, held = sequencer.followers.take, []
-    monkeypatch.setattr(sequencer.followers, "take", lambda *passed_on: held.append(passed_on))
+    monkeypatch.setattr(sequencer.followers, "take", lambda *forwarded: held.append(forwarded))
     call = asyncio.create_task(follower.board.call(method, ONE + path, body))
     await until(lambda: held)
     await leader.board.call("DELETE", ONE)
     await leader.board.call("PUT", ONE, PUBLIC)
     monkeypatch.undo()
-    for passed_on in held:
-        take(*passed_on)
+    for forwarded in held:
+        take(*forwarded)
     assert ((await call).status, (await call).code) == (404, "not-found")
     assert (await follower.board.call(method, ONE + path, body)).status == status
 
@@ -192,36 +195,36 @@ async def test_a_command_that_is_on_its_way_is_for_the_subscription_that_was_see
 async def test_a_token_for_some_streams_pulls_from_no_other_subscription_with_a_slow_body(
     cluster: InProcessCluster,
 ) -> None:
-    board = (await cluster.grow(1)).board
+    node = (await cluster.grow(1)).board
     admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n1", "read", ["pub"])
-    assert (await board.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
-    assert (await board.append("secret", 1, headers=admin)).status == 201
-    reader, writer = await asyncio.open_connection(*board.address)
+    assert (await node.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
+    assert (await node.append("secret", 1, headers=admin)).status == 201
+    reader, writer = await asyncio.open_connection(*node.address)
     head = f"POST {ONE}/pull HTTP/1.1\r\nHost: b\r\nAuthorization: Bearer {text}\r\nContent-Length: 2\r\n"
     writer.write(
         f"{head}Content-Type: application/json\r\nConnection: close\r\nExpect: 100-continue\r\n\r\n".encode()
     )
     assert await reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n", "the body is awaited"
-    await board.call("DELETE", ONE, headers=admin)
-    assert (await board.call("PUT", ONE, ALL, headers=admin)).status == 201
+    await node.call("DELETE", ONE, headers=admin)
+    assert (await node.call("PUT", ONE, ALL, headers=admin)).status == 201
     writer.write(b"{}")
-    answer = await reader.read()
+    response = await reader.read()
     writer.close()
-    assert answer.startswith(b"HTTP/1.1 403 "), answer
+    assert response.startswith(b"HTTP/1.1 403 "), response
 
 
-async def test_a_waiting_pull_is_of_the_subscription_that_was_checked(
+async def test_a_waiting_pull_reads_only_the_subscription_that_was_checked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever the loop has to do comes before the check, or after the lease."""
+    """Other work on the event loop runs before the check or after the lease, never between them."""
     leader = await cluster.grow(1)
-    board, memory = leader.board, known(leader)
+    node, memory = leader.board, known(leader)
     admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n1", "read", ["pub"])
-    await board.call("PUT", ONE, PUBLIC, headers=admin)
-    await board.call("PUT", "/v1/subscriptions/t", ALL, headers=admin)
-    await board.append("secret", 1, headers=admin)
+    await node.call("PUT", ONE, PUBLIC, headers=admin)
+    await node.call("PUT", "/v1/subscriptions/t", ALL, headers=admin)
+    await node.append("secret", 1, headers=admin)
     loop, run = asyncio.get_running_loop(), cancellation.run
 
     def decided() -> None:
@@ -232,5 +235,5 @@ async def test_a_waiting_pull_is_of_the_subscription_that_was_checked(
         return await run(call, work, left)
 
     monkeypatch.setattr(cancellation, "run", later)
-    pulled = await board.call("POST", f"{ONE}/pull", {"wait_ms": 100}, headers=bearer(text))
+    pulled = await node.call("POST", f"{ONE}/pull", {"wait_ms": 100}, headers=bearer(text))
     assert (pulled.status, pulled.code) == (403, "forbidden")

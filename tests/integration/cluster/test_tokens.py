@@ -1,4 +1,4 @@
-"""Tokens of a cluster: what was made on one board is good at all, and what was revoked on one lives on at none."""
+"""A token that is created on one node is valid on all nodes, and a revoked token is valid on none."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def lets_in(member: Member, token: str | None) -> bool:
 
 
 async def join(cluster: InProcessCluster, first: Member, node_id: str, token: str, **more: str) -> Member:
-    """Start a board and add it; where nobody leads for a moment it is asked again."""
+    """Starts a node and adds it, retrying while there is no leader."""
     added = await cluster.start(node_id)
     asked = {"address": cluster.peer_address(node_id), **more}
     async with asyncio.timeout(PATIENCE_S):
@@ -67,7 +67,7 @@ async def join(cluster: InProcessCluster, first: Member, node_id: str, token: st
 
 
 async def until_known(members: Iterable[Member], token: str, *, known: bool = True) -> None:
-    """Until each board's own file has the token, or has it no more; then the board does as its file says."""
+    """Waits until every node stores and accepts the token or, if `known` is false, has dropped and refuses it."""
 
     def agree() -> bool:
         held = [find(TokenFile(place(member)).tokens(), token) is not None for member in members]
@@ -75,11 +75,11 @@ async def until_known(members: Iterable[Member], token: str, *, known: bool = Tr
 
     members = list(members)
     async with asyncio.timeout(PATIENCE_S):
-        while not await asyncio.to_thread(agree):  # noqa: ASYNC110 - files tell nobody
+        while not await asyncio.to_thread(agree):  # noqa: ASYNC110 - polls a file
             await asyncio.sleep(0.01)
         for member in members:
-            # A node that has not read its first token yet lets everybody in, also with that token.
-            while await lets_in(member, token) is not known or await lets_in(member, None):  # noqa: ASYNC110 - it polls
+            # A node that has not read its first token yet accepts every request, with or without a token.
+            while await lets_in(member, token) is not known or await lets_in(member, None):  # noqa: ASYNC110 - polls
                 await asyncio.sleep(0.05)
 
 
@@ -88,14 +88,14 @@ async def record_of(member: Member) -> TokenRecord:
 
 
 async def until_shared(member: Member) -> None:
-    """Until whoever changes tokens there can see that the boards share them."""
+    """Waits until the node's token record shows that the cluster shares its tokens."""
     async with asyncio.timeout(PATIENCE_S):
-        while not (await record_of(member)).shared:  # noqa: ASYNC110 - files tell nobody
+        while not (await record_of(member)).shared:  # noqa: ASYNC110 - polls a file
             await asyncio.sleep(0.01)
 
 
 async def until_reached(member: Member, *waits_for: str) -> None:
-    """Until the board says that only these may not have heard of its last change."""
+    """Waits until the node reports that all members except `waits_for` have received its last change."""
     async with asyncio.timeout(PATIENCE_S):
         while True:
             record = await record_of(member)
@@ -104,7 +104,7 @@ async def until_reached(member: Member, *waits_for: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_token_made_on_one_board_is_good_at_all_until_it_is_revoked_on_any(
+async def test_a_token_created_on_one_node_is_valid_on_all_until_it_is_revoked_on_any(
     cluster: InProcessCluster,
 ) -> None:
     await cluster.grow()
@@ -113,10 +113,12 @@ async def test_a_token_made_on_one_board_is_good_at_all_until_it_is_revoked_on_a
     assert [await lets_in(member, None) for member in cluster.up.values()] == [False] * 3
     await revoke(cluster.directory / "n3", token)
     await until_known(cluster.up.values(), token, known=False)
-    assert [await lets_in(member, None) for member in cluster.up.values()] == [False] * 3, "it was the last"
+    assert [await lets_in(member, None) for member in cluster.up.values()] == [False] * 3, (
+        "a token is still required"
+    )
 
 
-async def test_changes_on_several_boards_at_once_all_count(cluster: InProcessCluster) -> None:
+async def test_concurrent_changes_on_several_nodes_are_all_applied(cluster: InProcessCluster) -> None:
     await cluster.grow()
     places = [place(member) for member in cluster.up.values()]
     old = await asyncio.gather(*(add(directory, "read") for directory in places))
@@ -133,7 +135,7 @@ async def test_changes_on_several_boards_at_once_all_count(cluster: InProcessClu
         await until_known(cluster.up.values(), token, known=False)
 
 
-async def test_a_board_that_was_off_is_named_and_refuses_a_revoked_token_when_it_is_back(
+async def test_a_stopped_node_is_reported_and_refuses_a_revoked_token_when_it_returns(
     cluster: InProcessCluster,
 ) -> None:
     first = await cluster.grow()
@@ -146,7 +148,7 @@ async def test_a_board_that_was_off_is_named_and_refuses_a_revoked_token_when_it
     await revoke(place(first), token)
     await until_reached(first, "n3")
     made, left = await add(away, "append"), len(await asyncio.to_thread(TokenFile(away).tokens))
-    assert left == 3, "it does not know yet"
+    assert left == 3, "the revocation has not arrived yet"
     await cluster.start("n3")
     await until_known(cluster.up.values(), made)
     await until_known(cluster.up.values(), token, known=False)
@@ -155,7 +157,9 @@ async def test_a_board_that_was_off_is_named_and_refuses_a_revoked_token_when_it
 
 
 @pytest.mark.soak
-async def test_a_token_revoked_on_a_board_that_was_off_is_out_everywhere(cluster: InProcessCluster) -> None:
+async def test_a_token_revoked_on_a_stopped_node_is_refused_everywhere_after_it_starts(
+    cluster: InProcessCluster,
+) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -167,7 +171,7 @@ async def test_a_token_revoked_on_a_board_that_was_off_is_out_everywhere(cluster
 
 
 @pytest.mark.soak
-async def test_without_a_leader_a_board_lets_in_whom_its_file_names(cluster: InProcessCluster) -> None:
+async def test_without_a_leader_a_node_accepts_the_tokens_in_its_own_file(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -196,7 +200,7 @@ async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: InProcessClu
         await cluster.stop(node_id)
     await asyncio.to_thread((place(witness) / TOKENS_FILE).unlink)
     witness = await cluster.start("w")
-    assert not await lets_in(witness, None), "it does not know its cluster's level before a leader tells"
+    assert not await lets_in(witness, None), "the witness learns the feature level only from a leader"
     for node_id in ("n1", "n2"):
         await cluster.start(node_id)
     await until_known([witness], made)
@@ -204,10 +208,10 @@ async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: InProcessClu
     await until_known(cluster.up.values(), last)
 
 
-async def test_a_board_added_later_gets_the_tokens_and_brings_no_revoked_one(
+async def test_a_node_added_later_gets_the_tokens_and_restores_no_revoked_token(
     cluster: InProcessCluster,
 ) -> None:
-    """Also with a file that was copied there before, and while it applies a log in which the token was still good."""
+    """The new node has an old copy of the token file, and applies log entries in which the token was still valid."""
     first = await cluster.grow(2)
     revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
     await until_known(cluster.up.values(), revoked)
@@ -226,8 +230,8 @@ async def test_a_board_added_later_gets_the_tokens_and_brings_no_revoked_one(
 
 
 @pytest.mark.soak
-async def test_files_as_they_were_before_a_revocation_bring_no_token_back(cluster: InProcessCluster) -> None:
-    """The power may go between the log and the file, or between the file and what is remembered of it."""
+async def test_files_from_before_a_revocation_do_not_restore_the_token(cluster: InProcessCluster) -> None:
+    """Power may fail between the writes to the log, the token file and the token record."""
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -247,7 +251,7 @@ async def test_files_as_they_were_before_a_revocation_bring_no_token_back(cluste
 
 
 @pytest.mark.soak
-async def test_a_board_that_is_copied_anew_has_the_tokens_of_now(cluster: InProcessCluster) -> None:
+async def test_a_node_that_catches_up_by_copy_has_the_current_tokens(cluster: InProcessCluster) -> None:
     first = await cluster.grow(2, **{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 5})
     revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
     await until_known(cluster.up.values(), revoked)
@@ -267,7 +271,7 @@ async def test_a_board_that_is_copied_anew_has_the_tokens_of_now(cluster: InProc
     await until_known(cluster.up.values(), revoked, known=False)
 
 
-async def test_a_board_whose_token_file_is_gone_stays_closed(cluster: InProcessCluster) -> None:
+async def test_a_node_whose_token_file_is_missing_still_requires_a_token(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -280,7 +284,9 @@ async def test_a_board_whose_token_file_is_gone_stays_closed(cluster: InProcessC
     await until_known([back], token)
 
 
-async def test_a_damaged_token_file_is_left_alone_and_lets_nobody_in(cluster: InProcessCluster) -> None:
+async def test_a_damaged_token_file_is_left_unchanged_and_refuses_every_token(
+    cluster: InProcessCluster,
+) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
     await until_known(cluster.up.values(), token)
@@ -288,7 +294,7 @@ async def test_a_damaged_token_file_is_left_alone_and_lets_nobody_in(cluster: In
     whole = await asyncio.to_thread(path.read_bytes)
     await asyncio.to_thread(path.write_bytes, whole[:-20])
     async with asyncio.timeout(PATIENCE_S):
-        while await lets_in(cluster.up["n2"], token):  # noqa: ASYNC110 - it looks again soon
+        while await lets_in(cluster.up["n2"], token):  # noqa: ASYNC110 - polls
             await asyncio.sleep(0.05)
     other = await add(place(first), "admin")
     await until_reached(first, "n2")
@@ -297,19 +303,19 @@ async def test_a_damaged_token_file_is_left_alone_and_lets_nobody_in(cluster: In
     await until_known(cluster.up.values(), other)
 
 
-async def test_before_the_level_is_confirmed_each_board_has_its_own_and_a_revoked_one_stays_out(
+async def test_tokens_are_local_until_the_level_is_confirmed_and_revocations_then_spread(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     first = await cluster.grow()
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
     own, common = await add(place(first), "admin"), await add(place(first), "admin")
-    for node_id in ("n2", "n3"):  # as it was to be done then
+    for node_id in ("n2", "n3"):  # At level 1, operators copied the token file.
         await asyncio.to_thread(shutil.copy, place(first) / TOKENS_FILE, place(cluster.up[node_id]))
     third = await add(place(cluster.up["n3"]), "admin")
     await until_known([first, cluster.up["n3"]], common)
     async with asyncio.timeout(PATIENCE_S):
-        while len((await record_of(first)).seen) < 2:  # noqa: ASYNC110 - files tell nobody
+        while len((await record_of(first)).seen) < 2:  # noqa: ASYNC110 - polls a file
             await asyncio.sleep(0.01)
     await revoke(place(first), own)
     await until_known([cluster.up["n2"]], own)
@@ -326,7 +332,7 @@ async def shoal(*arguments: str) -> Result:
 
 
 @pytest.mark.soak
-async def test_the_command_names_boards_that_do_not_know_yet_and_ends_when_all_do(
+async def test_the_tokens_command_lists_pending_nodes_and_waits_for_all_of_them(
     cluster: InProcessCluster,
 ) -> None:
     first = await cluster.grow()
@@ -370,29 +376,29 @@ async def test_a_backup_of_a_cluster_has_no_tokens(cluster: InProcessCluster, tm
         assert restored.shared_tokens == SharedTokens()
 
 
-async def test_a_board_that_runs_by_itself_again_waits_for_nobody_and_stays_closed(
+async def test_a_member_restarted_in_single_mode_does_not_wait_and_still_requires_a_token(
     cluster: InProcessCluster,
 ) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
     token = await add(place(first), "admin")
     await until_reached(first)
     await cluster.stop("n1")
-    async with running_node(place(first)) as board:
+    async with running_node(place(first)) as node:
         where = ("--data-dir", str(place(first)))
         listed = json.loads((await shoal("tokens", "list", "--json", *where)).stdout)["tokens"]
         revoked = await shoal("tokens", "revoke", listed[0]["id"], *where)
         assert (revoked.exit_code, "waiting" in revoked.stderr) == (0, False)
         await asyncio.to_thread((place(first) / TOKENS_FILE).unlink)
-        assert (await board.call("GET", INFO)).status == 401
+        assert (await node.call("GET", INFO)).status == 401
     again = await cluster.start("n1")
     await until_known([again], token, known=False)
     assert not await lets_in(again, None)
 
 
-def test_a_board_of_a_cluster_waits_for_its_tokens_where_others_can_reach_it(
+def test_a_cluster_node_on_a_public_address_starts_without_tokens(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It lets nobody in meanwhile; a board alone would wait in vain."""
+    """A cluster node refuses requests until its tokens arrive. A single node would never receive any."""
     tokens = TokenFile(tmp_path)
     require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589", mode="cluster"), tokens)
     assert f"shoal tokens create --role admin --data-dir {tmp_path}" in caplog.text

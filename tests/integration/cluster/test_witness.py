@@ -1,4 +1,4 @@
-"""A site of two boards and a witness: it keeps what a board lacks, and nothing else. Real TLS, HTTP and journals."""
+"""Two nodes and a witness, over real TLS and HTTP. The witness keeps only the entries that a node lacks."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 
 async def site(cluster: InProcessCluster, **values: object) -> Member:
-    """n1, which leads, n2, and the witness w."""
+    """Starts n1, n2 and the witness w, and returns the leader n1."""
     leader = await cluster.grow(2)
     await cluster.start("w", **{**WITNESS, **values})
     await leader.change("join", address=cluster.peer_address("w"), role="witness")
@@ -48,10 +48,10 @@ def journal_of(member: Member) -> tuple[int, int]:
     return journal.first_index, journal.last_index
 
 
-async def test_what_one_board_and_the_witness_have_committed_outlives_that_board(
+async def test_entries_committed_by_one_node_and_the_witness_survive_the_loss_of_that_node(
     cluster: InProcessCluster,
 ) -> None:
-    """A + witness commit with B down, A dies, B returns."""
+    """n1 and the witness commit while n2 is down. Then n1 fails and n2 returns."""
     first = await site(cluster)
     await append(first, 3)
     await cluster.stop("n2")
@@ -65,7 +65,7 @@ async def test_what_one_board_and_the_witness_have_committed_outlives_that_board
     assert not cluster.up["w"].node.node._engine.created
 
 
-async def test_the_witness_says_what_it_is_and_serves_no_store(cluster: InProcessCluster) -> None:
+async def test_the_witness_reports_its_role_and_serves_no_store(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     await append(first, 1)
     witness = cluster.up["w"]
@@ -91,7 +91,7 @@ async def test_the_witness_says_what_it_is_and_serves_no_store(cluster: InProces
 
 
 @pytest.mark.soak
-async def test_it_restarts_with_what_it_held(cluster: InProcessCluster) -> None:
+async def test_a_witness_keeps_its_entries_across_a_restart(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     await cluster.stop("n2")
     await append(first, 3)
@@ -106,7 +106,7 @@ async def test_it_restarts_with_what_it_held(cluster: InProcessCluster) -> None:
 
 
 @pytest.mark.soak
-async def test_it_forgets_what_both_boards_hold_and_no_more(cluster: InProcessCluster) -> None:
+async def test_a_witness_discards_only_entries_that_both_nodes_have(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     witness = cluster.up["w"]
     await append(first, 60)
@@ -118,7 +118,7 @@ async def test_it_forgets_what_both_boards_hold_and_no_more(cluster: InProcessCl
 
 
 @pytest.mark.soak
-async def test_at_its_limit_it_acknowledges_no_more_and_forgets_nothing(
+async def test_a_full_witness_stops_acknowledging_and_discards_nothing(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = await site(cluster)
@@ -133,11 +133,11 @@ async def test_at_its_limit_it_acknowledges_no_more_and_forgets_nothing(
     assert "storage.witness_bytes" in view["status"]
     assert journal_of(witness)[0] == 1
     assert witness.node.node._journal.segment_count == 2
-    await heard(witness, 8)
+    await until_received(witness, 8)
     assert not appending.done()
-    assert first.node._driver.serves, "it still hears the leader, and votes"
+    assert first.node._driver.serves, "the witness still responds to the leader"
     back = await cluster.start("n2")
-    await appending  # on a busy machine it may be answered before it is stored, and is stored all the same
+    await appending  # Under load the append may time out, but the event is still stored.
     await cluster.ready("n2")
     await append(first, 3, stored + 1)
     await until(lambda: not limit.full)
@@ -145,8 +145,8 @@ async def test_at_its_limit_it_acknowledges_no_more_and_forgets_nothing(
 
 
 @pytest.mark.soak
-async def test_at_its_limit_it_still_saves_what_it_holds(cluster: InProcessCluster) -> None:
-    """The board that had all of it dies: what was acknowledged is there, and without that board they go on."""
+async def test_a_full_witness_still_passes_its_entries_to_a_returning_node(cluster: InProcessCluster) -> None:
+    """The only complete node fails. No acknowledged event is lost, and the cluster continues without that node."""
     first = await site(cluster)
     witness = cluster.up["w"]
     await cluster.stop("n2")
@@ -161,8 +161,8 @@ async def test_at_its_limit_it_still_saves_what_it_holds(cluster: InProcessClust
 
 
 @pytest.mark.soak
-async def test_a_witness_that_is_far_behind_takes_no_databases(cluster: InProcessCluster) -> None:
-    """What its journal lacks then, the two boards have committed without it."""
+async def test_a_witness_that_is_far_behind_receives_no_databases(cluster: InProcessCluster) -> None:
+    """The two nodes have committed the entries that the witness lacks, so it does not need them."""
     first = await site(cluster)
     second = cluster.up["n2"]
     held = journal_of(cluster.up["w"])[1]
@@ -171,7 +171,7 @@ async def test_a_witness_that_is_far_behind_takes_no_databases(cluster: InProces
     for member in (first, second):
         node = member.node.node
         await node.hold(node._engine.make_durable)
-        await until(lambda node=node: node.driver.commit_index == node.sequencer.decider.applied_index)  # type: ignore[misc] # bound now
+        await until(lambda node=node: node.driver.commit_index == node.sequencer.decider.applied_index)  # type: ignore[misc] # default argument
         drop(member)
     await until(lambda: first.node._driver.core.log.first_index > held + 1)
     witness = await cluster.start("w", **WITNESS)
@@ -193,7 +193,7 @@ async def test_a_witness_that_is_far_behind_takes_no_databases(cluster: InProces
 
 
 def drop(member: Member) -> None:
-    """Have a board's journal begin after all that it has applied."""
+    """Truncates a node's journal up to the last applied entry."""
     node = member.node.node
     journal = node._journal
 
@@ -205,20 +205,20 @@ def drop(member: Member) -> None:
     node._threads.journal.submit(roll, node._retention._dropped)
 
 
-async def fill(board: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]:
-    """Append until the witness is at its limit; how many were answered, and the one that may not be."""
+async def fill(node: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]:
+    """Appends until the witness is full. Returns the number of completed appends and the last append's future."""
     limit = witness.node.node.journal_only
     stored = 0
     while True:
-        appending = asyncio.ensure_future(board.board.append("s", f"{stored} {EVENT}"))
-        await until(lambda: appending.done() or limit.full)  # noqa: B023 - within this turn
+        appending = asyncio.ensure_future(node.board.append("s", f"{stored} {EVENT}"))
+        await until(lambda: appending.done() or limit.full)  # noqa: B023 - used within this iteration
         stored += appending.done()
         if limit.full:
             return stored, appending
 
 
-async def heard(member: Member, count: int) -> None:
-    """Until so many more messages have come."""
+async def until_received(member: Member, count: int) -> None:
+    """Waits until the member has received `count` more messages."""
     driver, left = member.node._driver, [None] * count
     accepts = driver.accepts
 

@@ -26,8 +26,8 @@ HOST = socket.inet_ntoa(b"\x7f" + os.getpid().to_bytes(3))
 async def ask(token=""):
     async with aiohttp.request(
         "GET", f"http://{HOST}:{REPAIR_PORT}/v1/device", headers={"Authorization": f"Bearer {token}"}
-    ) as answer:
-        return answer.status, (await answer.json()).get("detail")
+    ) as response:
+        return response.status, (await response.json()).get("detail")
 
 
 async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_path):
@@ -45,7 +45,7 @@ async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_p
     assert await ask() == (401, "This board needs repair because its store does not become ready.")
     for role, streams, expected in (("append", [], 403), ("admin", ["a"], 403), ("admin", [], 200)):
         token = await asyncio.to_thread(tokens.add, role, streams=streams)
-        while (status := (await ask(token))[0]) == 401:  # tokens are cached for a moment
+        while (status := (await ask(token))[0]) == 401:  # Tokens are cached briefly.
             pass
         assert status == expected
     await port.update(publish(paths), 100)
@@ -57,10 +57,10 @@ async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_p
     await port.close()
 
 
-async def test_a_node_without_an_agent_says_so(tmp_path):
-    async with running_node(tmp_path / "data") as board:
-        answer = await board.call("GET", "/v1/device")
-        assert (answer.status, "has no agent" in answer.json["detail"]) == (404, True)
+async def test_a_node_without_an_agent_reports_that(tmp_path):
+    async with running_node(tmp_path / "data") as node:
+        response = await node.call("GET", "/v1/device")
+        assert (response.status, "has no agent" in response.json["detail"]) == (404, True)
 
 
 def query(*names):
@@ -70,7 +70,7 @@ def query(*names):
     return outgoing.packets()[0]
 
 
-async def test_mdns_answers_with_the_current_address():
+async def test_mdns_responds_with_the_current_address():
     node = f"Barn{os.getpid()}"
     responder, loop = mdns.MdnsResponder(node, print), asyncio.get_running_loop()
     with socket.socket(type=socket.SOCK_DGRAM) as client:
@@ -80,8 +80,8 @@ async def test_mdns_answers_with_the_current_address():
         for address in ("127.0.0.2", "127.0.0.3"):
             await responder.update({mdns.Interface("lo", socket.if_nametoindex("lo"), (address,))})
             client.sendto(query("other.local.", f"{node.upper()}.local."), mdns.GROUP)
-            answer = DNSIncoming(await loop.sock_recv(client, 1500))
-            assert (answer.id, answer.answers()[0].address) == (7, socket.inet_aton(address))
+            response = DNSIncoming(await loop.sock_recv(client, 1500))
+            assert (response.id, response.answers()[0].address) == (7, socket.inet_aton(address))
     await responder.update(set())
 
 

@@ -1,4 +1,4 @@
-"""A board that lives for long: its files, its totals, what it writes. `make years` has the whole two years."""
+"""The file sizes and totals of a long-running node. `make years` simulates the full two years."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import pytest
 from tools.board_years import Month, Plan, live
 
 FIXED_BYTES = 100_000_000
-"""What a store takes besides its events: segments of the journal, the reserve, ids of removed events."""
+"""The space that a store needs besides its events: journal segments, the reserve and ids of removed events."""
 
 
-def test_days_of_readings_and_their_summaries_fold_to_what_was_measured(tmp_path: Path) -> None:
+def test_days_of_readings_and_their_summaries_add_up_to_what_was_measured(tmp_path: Path) -> None:
     months: list[Month] = []
     live(Plan(days=2, interval_s=300, month_days=1), tmp_path / "data", months.append)
     assert [(month.day, month.readings) for month in months] == [(1, 288), (2, 576)]

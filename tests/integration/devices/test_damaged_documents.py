@@ -17,7 +17,7 @@ from tests.support.fixtures.http_node import HttpNode, configured
 
 
 async def damage(shoald, name, change):
-    """Store another revision of a document. `change` makes its content and secrets from the present ones."""
+    """Stores a new revision of a document. `change` derives its content and secrets from the current ones."""
     context = shoald._node.store("main").documents._context
     document_id = PRIVATE_PREFIX + name
     saved = await context.read_applied(context.queries.snapshots, document_id, None, True)
@@ -31,8 +31,8 @@ async def damage(shoald, name, change):
 @pytest.fixture
 async def devices(tmp_path):
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
-        board = HttpNode(shoald.urls[0], session)
-        yield shoald, board, await Sender(board, "pump").register(), await Sender(board, "valve").register()
+        node = HttpNode(shoald.urls[0], session)
+        yield shoald, node, await Sender(node, "pump").register(), await Sender(node, "valve").register()
 
 
 @pytest.mark.parametrize(
@@ -45,22 +45,22 @@ async def devices(tmp_path):
     ids=["wrong type", "broken JSON", "broken key"],
 )
 async def test_a_damaged_entry_stops_one_device_until_it_is_registered_again(devices, change):
-    shoald, board, pump, valve = devices
+    shoald, node, pump, valve = devices
     await damage(shoald, "devices/registry", change)
     assert await valve.send(1) == (200, 1)
     assert (await pump.post("hello")).status == 401
-    listed = (await board.call("GET", "/v1/mp/devices")).json
+    listed = (await node.call("GET", "/v1/mp/devices")).json
     assert [each["last_error"] for each in listed["devices"]] == [listed["problem"], None]
     assert "shoal mp provision" in listed["problem"]
     await pump.register()
     assert await pump.send(1) == (200, 1)
-    assert "problem" not in (await board.call("GET", "/v1/mp/devices")).json
+    assert "problem" not in (await node.call("GET", "/v1/mp/devices")).json
 
 
-async def test_a_registry_that_is_lost_completely_says_so(devices):
-    shoald, board, pump, _ = devices
+async def test_a_completely_lost_registry_is_reported(devices):
+    shoald, node, pump, _ = devices
     await damage(shoald, "devices/registry", lambda *_: (b"\0\0", b"\0\0"))
-    assert "damaged" in (await board.call("GET", "/v1/mp/devices")).json["problem"]
+    assert "damaged" in (await node.call("GET", "/v1/mp/devices")).json["problem"]
     await pump.register()
     assert await pump.send(1) == (200, 1)
 
@@ -76,7 +76,7 @@ async def test_damaged_marks_and_targets_neither_stop_a_device_nor_repeat_its_ev
     assert "list of releases is damaged" in caplog.text
 
 
-def test_no_damaged_byte_takes_more_than_two_neighbours_down():
+def test_a_damaged_byte_affects_at_most_two_devices():
     devices = {f"d{n}": Device("default", ('a,"b":',), Keys(bytes([n]) * 32)) for n in range(5)}
     chance = random.Random(1)
     for _ in range(500):

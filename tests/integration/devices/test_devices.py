@@ -1,4 +1,4 @@
-"""What a board makes of the requests of microcontrollers and their administrators."""
+"""How a node handles the requests of microcontrollers and their administrators."""
 
 import asyncio
 import json
@@ -31,7 +31,7 @@ def clock():
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def board(tmp_path_factory, clock):
+async def node(tmp_path_factory, clock):
     config = configured(tmp_path_factory.mktemp("devices"))
     async with Shoald(config, Dependencies(clock=clock)) as shoald, aiohttp.ClientSession() as session:
         made = HttpNode(shoald.urls[0], session)
@@ -40,19 +40,19 @@ async def board(tmp_path_factory, clock):
 
 
 @pytest_asyncio.fixture(loop_scope="module")
-async def pump(board, clock):
+async def pump(node, clock):
     """A new device with a target of its own."""
     clock.set_wall(START_US, "ntp")
     name = uuid4().hex
-    return await Sender(board, name).register(target=name, streams=["open-*", "$*"])
+    return await Sender(node, name).register(target=name, streams=["open-*", "$*"])
 
 
 def diverged(sender):
     return Sender(sender.board, sender.name, parent=sender.log)
 
 
-async def entries(board):
-    return (await board.call("GET", "/v1/info")).json["node"]["commit_index"]
+async def entries(node):
+    return (await node.call("GET", "/v1/info")).json["node"]["commit_index"]
 
 
 async def test_repeated_and_overlapping_batches_are_stored_once(pump):
@@ -90,7 +90,7 @@ async def test_skipped_numbers_are_reported(pump):
 
 async def test_an_image_that_is_restored_twice_loses_and_repeats_nothing(pump):
     await pump.send(1, 2, 3, 4)
-    assert await pump.send(1, 2, 30) == (200, 4)  # a mark from the future
+    assert await pump.send(1, 2, 30) == (200, 4)  # The mark is ahead of the device's log.
     assert await pump.send(1, 2, 30, 4, 50) == await pump.send(1, 2, 30, 4, 50, first=5) == (409, 4)
     second = diverged(pump)
     assert await second.send(1, 2, first=2) == (200, 2)
@@ -108,7 +108,7 @@ async def test_a_log_with_an_unknown_parent_has_a_gap_unless_it_continues_a_know
     assert await pump.stored() == [1, 2, "device.diverged", 3, "device.diverged", "device.gap", 20]
 
 
-async def test_two_boards_with_one_name_are_reported_once_an_hour(pump, clock):
+async def test_two_devices_with_one_name_are_reported_once_an_hour(pump, clock):
     twin = Sender(pump.board, pump.name)
     for count in (1, 2):
         await pump.send(*[1] * count)
@@ -139,7 +139,7 @@ async def test_a_record_that_cannot_be_stored_is_kept_as_rejected(pump):
     assert [b64decode(event["data"]["raw"]) for event in (await pump.events())[:-1]] == bad
 
 
-async def test_the_mark_outlives_the_stream_and_the_registration(pump):
+async def test_the_mark_survives_deleting_the_stream_and_the_registration(pump):
     path = f"/v1/streams/device-{pump.name}"
     await pump.send(1)
     await pump.board.call("DELETE", path)
@@ -153,7 +153,7 @@ async def test_the_mark_outlives_the_stream_and_the_registration(pump):
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-async def test_an_id_that_a_client_has_taken_loses_nothing(pump, deleted):
+async def test_an_event_id_already_used_by_a_client_loses_no_record(pump, deleted):
     taken = f"{pump.name}/{pump.log}/1"
     await pump.board.append(f"device-{pump.name}", {"event_type": "t", "data": 9, "event_id": taken})
     if deleted:
@@ -173,7 +173,7 @@ async def test_an_id_that_a_client_has_taken_loses_nothing(pump, deleted):
         ((0, CLOCK, -(2**63)), "implausible", None),
     ],
 )
-async def test_an_event_is_stored_whatever_its_clock_says(pump, time, quality, ago_ms):
+async def test_an_event_is_stored_whatever_its_timestamp(pump, time, quality, ago_ms):
     await pump.send(payload(1, time=time))
     [event] = await pump.events()
     assert event["metadata"]["time_quality"] == quality
@@ -184,27 +184,27 @@ async def test_an_event_is_stored_whatever_its_clock_says(pump, time, quality, a
 
 
 @pytest.mark.parametrize("wall", [(START_US, "unknown"), (0, "rtc"), (2**32 * 10**6, "rtc")])
-async def test_a_board_that_does_not_know_the_time_gives_none(pump, clock, wall):
+async def test_a_node_without_a_trusted_clock_sends_no_time(pump, clock, wall):
     clock.set_wall(*wall)
     assert (await pump.ask("events", batch([payload(1)]))).time_ms == 0
     assert (await pump.events())[0]["metadata"]["time_quality"] == "unknown"
 
 
-async def test_requests_without_the_key_get_one_answer_and_leave_no_trace(pump, board, caplog):
+async def test_requests_without_the_key_get_the_same_response_and_leave_no_trace(pump, node, caplog):
     caplog.set_level(logging.INFO)
-    before = await entries(board)
+    before = await entries(node)
     path, body = pump.signed("events", batch([payload(1)]))
     replies = [
-        await board.call("POST", path, b""),
-        await board.call("POST", path, body[:-32] + bytes(32)),
-        await board.call("POST", path.replace(pump.log, "1" * 16), body),
-        await Sender(board, "unknown").post("hello"),
+        await node.call("POST", path, b""),
+        await node.call("POST", path, body[:-32] + bytes(32)),
+        await node.call("POST", path.replace(pump.log, "1" * 16), body),
+        await Sender(node, "unknown").post("hello"),
     ]
     shown = (await pump.admin("GET")).json
     assert "wrong MAC" in shown["last_error"]
-    assert (shown["last_seen"], await entries(board), caplog.text) == (None, before, "")
+    assert (shown["last_seen"], await entries(node), caplog.text) == (None, before, "")
     await pump.admin("DELETE")
-    replies.append(await board.call("POST", path, body))
+    replies.append(await node.call("POST", path, body))
     assert {(reply.status, reply.body) for reply in replies} == {(401, replies[0].body)}
 
 
@@ -232,16 +232,16 @@ async def test_both_keys_work_until_the_new_one_is_used(pump):
     assert (await pump.admin("PUT", body={"key": KEY.hex()})).code == "already-exists"
 
 
-async def test_registrations_are_checked_and_limited(pump, board, monkeypatch):
+async def test_registrations_are_checked_and_limited(pump, node, monkeypatch):
     good = {"key": KEY.hex()}
     for bad in ({"key": "00"}, {"salt": "xy"}, {"target": "a\n"}, {"streams": ["s"] * 9}, {"other": 1}):
         assert (await pump.admin("PUT", body=good | bad)).code == "invalid-request"
-    assert (await Sender(board, "a%2Fb").admin("PUT", body=good)).code == "invalid-request"
+    assert (await Sender(node, "a%2Fb").admin("PUT", body=good)).code == "invalid-request"
     monkeypatch.setattr(
-        registry, "DEVICES_MAX", len((await board.call("GET", "/v1/mp/devices")).json["devices"])
+        registry, "DEVICES_MAX", len((await node.call("GET", "/v1/mp/devices")).json["devices"])
     )
-    assert "revoke one" in (await Sender(board, "more").admin("PUT", body=good)).json["detail"]
-    assert (await Sender(board, "more").admin("DELETE")).code == "not-found"
+    assert "revoke one" in (await Sender(node, "more").admin("PUT", body=good)).json["detail"]
+    assert (await Sender(node, "more").admin("DELETE")).code == "not-found"
     await pump.register()
 
 
@@ -257,10 +257,10 @@ def release(target, version, content=b"pass"):
     return {"manifest": signed, "signature": signature, "files": {"app.py": file}}
 
 
-async def test_a_release_is_offered_until_it_is_withdrawn(pump, board):
+async def test_a_release_is_offered_until_it_is_withdrawn(pump, node):
     path, sent = f"/v1/mp/releases/{pump.name}", release(pump.name, 2, b"a" * 1024 + b"b")
     for method, body in (("PUT", sent), ("PUT", sent), ("GET", None)):
-        assert (await board.call(method, path, body)).json == {"target": pump.name, "version": 2}
+        assert (await node.call(method, path, body)).json == {"target": pump.name, "version": 2}
     assert (await pump.ask()).extra == b'{"offer":2}'
     assert (await pump.ask("file", struct.pack("<II", 2, 0))).extra == bytes(64) + b64decode(sent["manifest"])
     for offset, part in ((0, b"a" * 1024), (1024, b"b"), (1025, b"")):
@@ -269,29 +269,29 @@ async def test_a_release_is_offered_until_it_is_withdrawn(pump, board):
         assert (await pump.post("file", struct.pack("<II", version, 0) + name)).code == "not-found"
     pump.version = 2
     assert (await pump.ask()).extra == b""
-    assert (await board.call("DELETE", path)).status == 204
+    assert (await node.call("DELETE", path)).status == 204
     pump.version = 1
     assert (await pump.ask()).extra == b""
-    assert (await board.call("PUT", path, sent)).code == "already-exists"
+    assert (await node.call("PUT", path, sent)).code == "already-exists"
 
 
-async def test_a_damaged_release_holds_up_no_events_and_can_be_replaced(tmp_path, caplog):
+async def test_a_damaged_release_blocks_no_events_and_can_be_replaced(tmp_path, caplog):
     path = "/v1/mp/releases/default"
-    async with running_node(tmp_path) as board:
-        await board.call("PUT", path, release("default", 1))
+    async with running_node(tmp_path) as node:
+        await node.call("PUT", path, release("default", 1))
     (file,) = tmp_path.rglob("main-*.db")
     file.write_bytes(file.read_bytes().replace(b'"signature":', b'"signature";'))
-    async with running_node(tmp_path) as board:
-        pump = await Sender(board).register()
+    async with running_node(tmp_path) as node:
+        pump = await Sender(node).register()
         assert await pump.send(1) == (200, 1)
         assert "release is damaged" in caplog.text
-        await board.call("PUT", path, release("default", 2))
+        await node.call("PUT", path, release("default", 2))
         assert (await pump.ask()).extra == b'{"offer":2}'
 
 
-async def test_releases_are_checked_and_limited(board, monkeypatch):
+async def test_releases_are_checked_and_limited(node, monkeypatch):
     async def put(target, body):
-        return (await board.call("PUT", f"/v1/mp/releases/{target}", body)).status
+        return (await node.call("PUT", f"/v1/mp/releases/{target}", body)).status
 
     for bad in (
         {"files": {}},
@@ -305,14 +305,14 @@ async def test_releases_are_checked_and_limited(board, monkeypatch):
     monkeypatch.setattr(releases, "TARGETS_MAX", 1)
     assert await put("a", release("a", 1, bytes(releases.FILES_BYTES))) == 200
     assert await put("b", release("b", 1)) == 400
-    await board.call("DELETE", "/v1/mp/releases/a")
+    await node.call("DELETE", "/v1/mp/releases/a")
     assert await put("b", release("b", 1)) == 200
 
 
 @micropython.needs_micropython
-async def test_mip_installs_the_client(board, tmp_path):
+async def test_mip_installs_the_client(node, tmp_path):
     command = micropython.command(
-        "-m", "mip", "install", "--target", tmp_path, f"{board.url}/mip/package.json", heap="256k"
+        "-m", "mip", "install", "--target", tmp_path, f"{node.url}/mip/package.json", heap="256k"
     )
     process = await asyncio.create_subprocess_exec(*command)
     assert await process.wait() == 0
@@ -321,4 +321,4 @@ async def test_mip_installs_the_client(board, tmp_path):
         for place in (tmp_path / "shoal_mp", micropython.PACKAGE)
     )
     assert installed == sources
-    assert (await board.call("GET", "/mip/py.typed")).code == "not-found"
+    assert (await node.call("GET", "/mip/py.typed")).code == "not-found"

@@ -47,7 +47,7 @@ def is_bound(port):
 
 
 async def discovered(address, count=1):
-    """Probe on loopback until so many nodes have answered. Only the last probe of each round deserves an answer."""
+    """Probes on loopback until `count` nodes have responded. Only the last datagram of each round is valid."""
     message = b"EVQ1" + bytes(8) + b"pump"
     probe, urls = message + mac(KEY, message), set()
     with socket.socket(type=socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as device:
@@ -56,13 +56,13 @@ async def discovered(address, count=1):
 
         def enough():
             try:
-                answer = device.recv(200)
+                response = device.recv(200)
             except BlockingIOError:
                 for datagram in (b"", bytes(500), message + bytes(32), probe):
                     device.sendto(datagram, address)
                 return False
-            assert answer[-32:] == mac(KEY, probe[-32:] + b"EVR1" + answer[4:-32])
-            urls.add(answer[4:-32].decode())
+            assert response[-32:] == mac(KEY, probe[-32:] + b"EVR1" + response[4:-32])
+            urls.add(response[4:-32].decode())
             return len(urls) == count
 
         await until(enough)
@@ -125,20 +125,20 @@ async def test_a_device_has_one_request_in_progress(shoald, pump):
 
 
 async def test_data_of_the_first_release_needs_its_level_confirmed(tmp_path):
-    async with running_node(await asyncio.to_thread(unpack, "d7668b9", "log", tmp_path)) as board:
-        refused = await Sender(board).admin("PUT", body={"key": KEY.hex()})
+    async with running_node(await asyncio.to_thread(unpack, "d7668b9", "log", tmp_path)) as node:
+        refused = await Sender(node).admin("PUT", body={"key": KEY.hex()})
         assert "shoal cluster confirm" in refused.json["detail"]
 
 
-async def test_a_board_answers_probes_while_it_has_devices(tmp_path, port):
+async def test_a_node_responds_to_probes_while_it_has_devices(tmp_path, port):
     values = {"discovery.device_port": port}
-    async with running_node(tmp_path, values) as board:
-        await Sender(board).register()
-        assert await discovered((GROUP, port)) == {board.url}
-    async with running_node(tmp_path, values | {"advertise": "localhost:80"}) as board:
+    async with running_node(tmp_path, values) as node:
+        await Sender(node).register()
+        assert await discovered((GROUP, port)) == {node.url}
+    async with running_node(tmp_path, values | {"advertise": "localhost:80"}) as node:
         assert await discovered(("127.0.0.1", port)) == {"http://localhost:80"}
         assert is_bound(port)
-        await Sender(board).admin("DELETE")
+        await Sender(node).admin("DELETE")
         await until(lambda: not is_bound(port))
 
 

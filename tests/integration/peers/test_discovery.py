@@ -1,4 +1,4 @@
-"""Discovery over real sockets: nodes on one host find each other, and nothing from outside troubles them."""
+"""Discovery over real sockets: nodes on one host find each other, and foreign traffic does not disturb them."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def free_port() -> int:
 
 @pytest.fixture(scope="module", autouse=True)
 def _multicast_on_loopback() -> None:
-    """Some containers have none; there is nothing to test with then."""
+    """Skips the tests if loopback has no multicast, as in some containers."""
     ((index, _),) = loopback()
     request = socket.inet_aton(GROUP) + bytes(4) + struct.pack("@i", index)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
@@ -68,7 +68,7 @@ def cluster_config(port: int, seeds: tuple[str, ...] = ()) -> Config:
 
 
 class Turns:
-    """Who sleeps, first come, first woken: nobody takes the turn of one who has waited longer."""
+    """Wakes sleeping tasks in the order in which they began to sleep."""
 
     def __init__(self) -> None:
         self._sleeping: list[asyncio.Future[None]] = []
@@ -89,12 +89,12 @@ class Turns:
             self._spare += 1
 
 
-class Board:
-    """One node's discovery, with a clock and sleeps in the test's hand."""
+class DiscoveryNode:
+    """One node's discovery, with a fake clock and sleeps that the test controls."""
 
     def __init__(self, config: Config, node_id: str, cluster_id: str = "reef") -> None:
         self.clock = FakeClock()
-        self.told: asyncio.Queue[Peer] = asyncio.Queue()
+        self.found: asyncio.Queue[Peer] = asyncio.Queue()
         self.turns = Turns()
         self.rounds: asyncio.Queue[float] = asyncio.Queue()
         own = Beacon(cluster_id, node_id, (f"{node_id}:4590",), 1, 0) if node_id else None
@@ -103,7 +103,7 @@ class Board:
             own,
             SECRET,
             self.clock,
-            on_peer=self.told.put_nowait,
+            on_peer=self.found.put_nowait,
             interfaces=loopback,
             sleep=self._sleep,
         )
@@ -119,12 +119,12 @@ class Board:
 
 
 @asynccontextmanager
-async def running(*boards: Board) -> AsyncIterator[None]:
-    tasks = [asyncio.create_task(board.discovery.run()) for board in boards]
+async def running(*nodes: DiscoveryNode) -> AsyncIterator[None]:
+    tasks = [asyncio.create_task(node.discovery.run()) for node in nodes]
     try:
         async with asyncio.timeout(10):
-            for board in boards:
-                assert await board.rounds.get() == 0.1
+            for node in nodes:
+                assert await node.rounds.get() == 0.1
             yield
     finally:
         for task in tasks:
@@ -133,219 +133,223 @@ async def running(*boards: Board) -> AsyncIterator[None]:
 
 
 def send(port: int, *datagrams: bytes) -> None:
-    """From a stranger on the same host."""
+    """Sends datagrams from another socket on the same host."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
         stranger.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_IF, socket.inet_aton("127.0.0.1"))
         for datagram in datagrams:
             stranger.sendto(datagram, (GROUP, port))
 
 
-async def test_two_boards_on_one_host_find_each_other() -> None:
+async def test_two_nodes_on_one_host_find_each_other() -> None:
     config = cluster_config(free_port())
-    one, two = Board(config, "one"), Board(config, "two")
+    one, two = DiscoveryNode(config, "one"), DiscoveryNode(config, "two")
     async with running(one, two):
         await one.next_round()
         await two.next_round()
-        assert (await one.told.get()).node_id == "two"
-        assert (await two.told.get()).addresses == ("one:4590",)
+        assert (await one.found.get()).node_id == "two"
+        assert (await two.found.get()).addresses == ("one:4590",)
         assert [peer.node_id for peer in one.discovery.peers()] == ["two"]
 
 
-async def test_two_boards_on_one_host_find_each_other_through_the_network_too() -> None:
+async def test_two_nodes_on_one_host_find_each_other_through_the_network_too() -> None:
     """A datagram sent to the network also comes back to the sender's host."""
     config = cluster_config(free_port())
-    one, two = Board(config, "one"), Board(config, "two")
+    one, two = DiscoveryNode(config, "one"), DiscoveryNode(config, "two")
     one.discovery.multicast.interfaces = two.discovery.multicast.interfaces = networks
     async with running(one, two):
         if one.discovery._problems["multicast"]:
             pytest.skip(f"no multicast on a network here: {one.discovery._problems}")
         await one.next_round()
-        assert (await two.told.get()).node_id == "one"
+        assert (await two.found.get()).node_id == "one"
 
 
-async def test_a_board_that_falls_silent_is_forgotten() -> None:
+async def test_a_silent_node_is_forgotten() -> None:
     config = cluster_config(free_port())
-    one, two = Board(config, "one"), Board(config, "two")
+    one, two = DiscoveryNode(config, "one"), DiscoveryNode(config, "two")
     async with running(one, two):
         await two.next_round()
-        await one.told.get()
+        await one.found.get()
         one.clock.advance(351)
         assert one.discovery.peers() == []
 
 
-async def test_where_another_board_has_the_own_name_is_tried_until_it_is_silent() -> None:
-    """TLS tells who it is; what this board hears of itself is no such address."""
-    board = Board(cluster_config(free_port()), "one")
+async def test_the_address_of_a_node_with_the_same_name_is_tried_until_it_is_silent() -> None:
+    """TLS identifies the other node. The address in a node's own beacon is not tried."""
+    node = DiscoveryNode(cluster_config(free_port()), "one")
     for address in ("one:4590", "copy:4590"):
-        board.discovery.heard(encode(Beacon("reef", "one", (address,), 1, 7), SECRET))
-    assert board.discovery.addresses() == ["copy:4590"]
-    board.clock.advance(1_000)
-    board.discovery.heard(encode(Beacon("reef", "one", ("one:4590",), 1, 8), SECRET))
-    assert board.discovery.addresses() == []
+        node.discovery.heard(encode(Beacon("reef", "one", (address,), 1, 7), SECRET))
+    assert node.discovery.addresses() == ["copy:4590"]
+    node.clock.advance(1_000)
+    node.discovery.heard(encode(Beacon("reef", "one", ("one:4590",), 1, 8), SECRET))
+    assert node.discovery.addresses() == []
 
 
-async def test_strangers_garbage_and_replays_are_passed_over() -> None:
+async def test_foreign_beacons_garbage_and_replays_are_ignored() -> None:
     port = free_port()
-    board = Board(cluster_config(port), "one")
+    node = DiscoveryNode(cluster_config(port), "one")
     old, new = (
         Beacon("reef", "two", (f"{name}:1",), 5, sequence) for name, sequence in (("old", 1), ("new", 2))
     )
-    async with running(board):
+    async with running(node):
         stranger = encode(Beacon("reef", "stranger", (), 1, 1), b"another secret of us")
         send(port, b"", b"x", stranger, bytes(60_000), encode(new, SECRET), encode(old, SECRET))
         send(port, encode(Beacon("reef", "last", (), 1, 1), SECRET))
-        assert (await board.told.get()).addresses == ("new:1",)
-        assert (await board.told.get()).node_id == "last"
-        assert [peer.node_id for peer in board.discovery.peers()] == ["last", "two"]
+        assert (await node.found.get()).addresses == ("new:1",)
+        assert (await node.found.get()).node_id == "last"
+        assert [peer.node_id for peer in node.discovery.peers()] == ["last", "two"]
 
 
-async def test_addresses_are_the_seeds_and_then_what_peers_say() -> None:
+async def test_addresses_are_the_seeds_followed_by_those_that_peers_announce() -> None:
     port = free_port()
-    board = Board(cluster_config(port, seeds=("seed:1",)), "one")
-    async with running(board):
+    node = DiscoveryNode(cluster_config(port, seeds=("seed:1",)), "one")
+    async with running(node):
         send(port, encode(Beacon("reef", "two", ("seed:1", "two:1"), 1, 1), SECRET))
-        await board.told.get()
-        assert board.discovery.addresses() == ["seed:1", "two:1"]
+        await node.found.get()
+        assert node.discovery.addresses() == ["seed:1", "two:1"]
 
 
 async def test_in_single_mode_no_socket_is_opened(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "socket", None)
-    board = Board(Config(), "one")
-    task = asyncio.create_task(board.discovery.run())
+    node = DiscoveryNode(Config(), "one")
+    task = asyncio.create_task(node.discovery.run())
     await asyncio.sleep(0)
     assert not task.done()
-    assert (board.discovery.active, board.discovery.peers(), board.rounds.qsize()) == (False, [], 0)
+    assert (node.discovery.active, node.discovery.peers(), node.rounds.qsize()) == (False, [], 0)
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_port_that_cannot_be_opened_is_a_warning_once_and_tried_again(
+async def test_a_port_that_cannot_be_opened_is_logged_once_and_retried(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "shoal.discovery")
     port = free_port()
-    board = Board(cluster_config(port), "one")
+    node = DiscoveryNode(cluster_config(port), "one")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as occupied:
         occupied.bind((GROUP, port))
-        async with running(board):
-            await board.next_round()
+        async with running(node):
+            await node.next_round()
             warnings = [record for record in caplog.records if record.levelno == logging.WARNING]
             assert len(warnings) == 1
             assert f"UDP port {port} cannot be opened" in caplog.text
             occupied.close()
-            await board.next_round()
+            await node.next_round()
             send(port, encode(Beacon("reef", "two", (), 1, 1), SECRET))
-            assert (await board.told.get()).node_id == "two"
+            assert (await node.found.get()).node_id == "two"
     assert "discovery by multicast works now" in caplog.text
 
 
-async def test_a_host_without_networks_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    board = Board(cluster_config(free_port()), "one")
-    board.discovery.multicast.interfaces = list
-    async with running(board):
-        await board.next_round()
+async def test_a_host_without_networks_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    node = DiscoveryNode(cluster_config(free_port()), "one")
+    node.discovery.multicast.interfaces = list
+    async with running(node):
+        await node.next_round()
     assert caplog.text.count("there is no network interface") == 1
 
 
 async def test_a_network_that_appears_later_is_used(caplog: pytest.LogCaptureFixture) -> None:
     config = cluster_config(free_port())
-    one, two = Board(config, "one"), Board(config, "two")
+    one, two = DiscoveryNode(config, "one"), DiscoveryNode(config, "two")
     one.discovery.multicast.interfaces = lambda: [(9999, "gone")]
     async with running(one, two):
         assert "gone: " in caplog.text
         one.discovery.multicast.interfaces = loopback
         await one.next_round()
-        assert (await two.told.get()).node_id == "one"
+        assert (await two.found.get()).node_id == "one"
 
 
 async def test_stopping_closes_the_socket() -> None:
     config = cluster_config(free_port())
     for _ in range(2):
-        board = Board(config, "one")
-        async with running(board):
+        node = DiscoveryNode(config, "one")
+        async with running(node):
             pass
-        assert board.discovery.multicast._transport is None
+        assert node.discovery.multicast._transport is None
 
 
-async def test_another_cluster_is_told_once_and_never_merged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_another_cluster_is_reported_once_and_never_merged(caplog: pytest.LogCaptureFixture) -> None:
     port = free_port()
-    board = Board(cluster_config(port), "one")
-    async with running(board):
+    node = DiscoveryNode(cluster_config(port), "one")
+    async with running(node):
         for node_id, cluster_id in (("two", "pond"), ("three", "pond"), ("four", ""), ("five", "reef")):
             send(port, encode(Beacon(cluster_id, node_id, (f"{node_id}:1",), 1, 1), SECRET))
-            await board.told.get()
-        assert [peer.node_id for peer in board.discovery.strangers()] == ["three", "two"]
-        assert board.discovery.addresses() == ["five:1", "four:1"]
+            await node.found.get()
+        assert [peer.node_id for peer in node.discovery.strangers()] == ["three", "two"]
+        assert node.discovery.addresses() == ["five:1", "four:1"]
     assert caplog.text.count("another cluster, pond, is on this network") == 1
 
 
-async def test_an_address_for_all_networks_is_where_the_datagram_came_from() -> None:
+async def test_a_wildcard_address_is_replaced_by_the_source_address() -> None:
     port = free_port()
-    board = Board(cluster_config(port), "one")
-    async with running(board):
+    node = DiscoveryNode(cluster_config(port), "one")
+    async with running(node):
         send(port, encode(Beacon("reef", "two", ("0.0.0.0:4590", "[::]:1", "10.0.0.9:1"), 1, 1), SECRET))
-        assert (await board.told.get()).addresses == ("127.0.0.1:4590", "127.0.0.1:1", "10.0.0.9:1")
+        assert (await node.found.get()).addresses == ("127.0.0.1:4590", "127.0.0.1:1", "10.0.0.9:1")
 
 
-async def test_without_a_word_of_its_own_it_only_listens(tmp_path: Path) -> None:
+async def test_discovery_without_a_beacon_only_listens(tmp_path: Path) -> None:
     config = msgspec.structs.replace(cluster_config(free_port()), data_dir=tmp_path)
-    ears, one, two = Board(config, ""), Board(config, "one"), Board(config, "two", "pond")
-    async with running(ears, one, two):
-        ears.discovery.remember("one", ("one:1",))
-        for board in (ears, one, two):
-            await board.next_round()
-        assert {(await ears.told.get()).node_id, (await ears.told.get()).node_id} == {"one", "two"}
-        assert ears.discovery.strangers() == []
+    listener, one, two = (
+        DiscoveryNode(config, ""),
+        DiscoveryNode(config, "one"),
+        DiscoveryNode(config, "two", "pond"),
+    )
+    async with running(listener, one, two):
+        listener.discovery.remember("one", ("one:1",))
+        for node in (listener, one, two):
+            await node.next_round()
+        assert {(await listener.found.get()).node_id, (await listener.found.get()).node_id} == {"one", "two"}
+        assert listener.discovery.strangers() == []
         assert {peer.node_id for peer in one.discovery.peers()} == {"two"}
     assert not (tmp_path / PEERS_FILE).exists()
 
 
-async def test_members_and_their_boots_outlive_a_restart(tmp_path: Path) -> None:
+async def test_members_and_their_boot_numbers_survive_a_restart(tmp_path: Path) -> None:
     port = free_port()
     config = msgspec.structs.replace(cluster_config(port), data_dir=tmp_path)
-    first = Board(config, "one")
+    first = DiscoveryNode(config, "one")
     async with running(first):
         first.discovery.remember("two", ("two:1",))
-        await first.rounds.get()  # the file is written, and its pause begins
+        await first.rounds.get()  # The file is written, and the pause before the next write begins.
         send(port, encode(Beacon("reef", "two", ("two:1",), 7, 3), SECRET))
-        await first.told.get()
+        await first.found.get()
         first.turns.put_nowait(None)
         first.turns.put_nowait(None)
         await first.rounds.get()
         await first.rounds.get()
     assert await asyncio.to_thread(load_peers, tmp_path) == (KnownPeer("two", ("two:1",), 7),)
-    second = Board(config, "one")
+    second = DiscoveryNode(config, "one")
     async with running(second):
         assert second.discovery.addresses() == ["two:1"]
         send(port, encode(Beacon("reef", "two", ("old:1",), 6, 99), SECRET))
         send(port, encode(Beacon("reef", "two", ("new:1",), 8, 1), SECRET))
-        assert (await second.told.get()).addresses == ("new:1",)
+        assert (await second.found.get()).addresses == ("new:1",)
 
 
-async def test_a_disk_that_takes_no_file_is_a_warning_and_tried_again(
+async def test_a_failed_write_of_the_peers_file_is_logged_and_retried(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = msgspec.structs.replace(cluster_config(free_port()), data_dir=tmp_path / "file" / "below")
     (tmp_path / "file").write_bytes(b"")
-    board = Board(config, "one")
-    async with running(board):
-        board.discovery.remember("two", ("two:1",))
-        await board.rounds.get()
+    node = DiscoveryNode(config, "one")
+    async with running(node):
+        node.discovery.remember("two", ("two:1",))
+        await node.rounds.get()
         assert caplog.text.count("discovery by peers.json failed and will be retried") == 1
         (tmp_path / "file").unlink()
         for _ in range(2):
-            board.turns.put_nowait(None)
+            node.turns.put_nowait(None)
         for _ in range(2):
-            await board.rounds.get()
+            await node.rounds.get()
     assert await asyncio.to_thread(load_peers, tmp_path / "file" / "below") == (KnownPeer("two", ("two:1",)),)
 
 
-async def test_no_method_ends_the_others(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failing_method_does_not_stop_the_others(caplog: pytest.LogCaptureFixture) -> None:
     port = free_port()
-    board = Board(cluster_config(port), "one")
+    node = DiscoveryNode(cluster_config(port), "one")
 
     class Broken:
-        """A method with a defect."""
+        """A discovery method that always raises."""
 
         name = "broken"
 
@@ -353,30 +357,30 @@ async def test_no_method_ends_the_others(caplog: pytest.LogCaptureFixture) -> No
             raise ZeroDivisionError
 
         async def close(self) -> None:
-            """Nothing to do."""
+            """There is nothing to close."""
 
-    board.discovery._methods.append(Broken())
-    async with running(board):
-        await board.rounds.get()
+    node.discovery._methods.append(Broken())
+    async with running(node):
+        await node.rounds.get()
         for _ in range(4):
-            board.turns.put_nowait(None)
-            await board.rounds.get()
+            node.turns.put_nowait(None)
+            await node.rounds.get()
         send(port, encode(Beacon("reef", "two", (), 1, 1), SECRET))
-        assert (await board.told.get()).node_id == "two"
+        assert (await node.found.get()).node_id == "two"
     assert caplog.text.count("discovery by broken failed and will be retried") == 1
 
 
-async def test_in_a_flood_the_loop_answers_and_memory_stays_flat() -> None:
+async def test_in_a_flood_the_event_loop_stays_responsive_and_memory_is_bounded() -> None:
     port = free_port()
-    board = Board(cluster_config(port), "one")
+    node = DiscoveryNode(cluster_config(port), "one")
     replay = encode(Beacon("reef", "two", ("two:1",), 5, 1), SECRET)
     strangers = [
         encode(Beacon("reef", f"n{number}", (), 1, 1), b"another secret of us") for number in range(50)
     ]
     noise = [b"SHB1" + bytes(65_000), b"SHB1" + bytes(1000), b"", replay, *strangers]
-    async with running(board):
+    async with running(node):
         send(port, replay)
-        assert (await board.told.get()).node_id == "two"
+        assert (await node.found.get()).node_id == "two"
         tracemalloc.start()
         try:
             flood = asyncio.create_task(asyncio.to_thread(send, port, *noise * 150))
@@ -389,32 +393,34 @@ async def test_in_a_flood_the_loop_answers_and_memory_stays_flat() -> None:
             tracemalloc.stop()
         assert turns > 100
         assert peak < 4_000_000
-        assert [peer.node_id for peer in board.discovery.peers()] == ["two"]
+        assert [peer.node_id for peer in node.discovery.peers()] == ["two"]
         sequence = 1
-        while board.told.empty():  # the kernel drops what does not fit
+        while node.found.empty():  # The kernel drops datagrams while its buffer is full.
             sequence += 1
             send(port, encode(Beacon("reef", "last", (), 1, sequence), SECRET))
             await asyncio.sleep(0)
-        assert board.told.get_nowait().node_id == "last"
+        assert node.found.get_nowait().node_id == "last"
 
 
 class TestSecret:
-    """Where the secret comes from."""
+    """Reading the discovery secret."""
 
     def test_from_the_configuration(self) -> None:
         assert read_secret(DiscoveryConfig(secret=SECRET.decode())) == SECRET
 
     @pytest.mark.parametrize("raw", [SECRET + b"\n", SECRET + b"\r\n", b"\xef\xbb\xbf" + SECRET])
-    def test_from_a_file_without_its_line_end_and_mark(self, tmp_path: Path, raw: bytes) -> None:
+    def test_from_a_file_without_its_line_ending_and_byte_order_mark(
+        self, tmp_path: Path, raw: bytes
+    ) -> None:
         (tmp_path / "secret").write_bytes(raw)
         assert read_secret(DiscoveryConfig(secret_file=tmp_path / "secret")) == SECRET
 
-    def test_of_random_bytes_is_kept_as_it_is(self, tmp_path: Path) -> None:
+    def test_random_bytes_are_kept_unchanged(self, tmp_path: Path) -> None:
         secret = bytes(range(0, 256, 8))
         (tmp_path / "secret").write_bytes(secret)
         assert read_secret(DiscoveryConfig(secret_file=tmp_path / "secret")) == secret
 
-    def test_in_utf16_would_be_another_secret(self, tmp_path: Path) -> None:
+    def test_a_utf16_file_is_refused(self, tmp_path: Path) -> None:
         (tmp_path / "secret").write_text(SECRET.decode(), "utf-16")
         with pytest.raises(ConfigError, match="line 1 is UTF-16: save the file as UTF-8"):
             read_secret(DiscoveryConfig(secret_file=tmp_path / "secret"))
@@ -427,7 +433,7 @@ class TestSecret:
             read_secret(DiscoveryConfig(secret_file=tmp_path / "short"))
 
 
-async def test_where_nobody_can_be_heard_is_said_once(
+async def test_an_interface_that_cannot_join_the_group_is_logged_once(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = DiscoveryConfig(port=free_port(), multicast_addr=GROUP)
@@ -471,7 +477,7 @@ def _why_no_interfaces() -> str:
 
 
 @pytest.mark.skipif(bool(_why_no_interfaces()), reason=_why_no_interfaces())
-def test_boards_are_heard_on_more_interfaces_than_one_socket_may_join() -> None:
+def test_beacons_are_received_on_more_interfaces_than_one_socket_may_join() -> None:
     make = "ip link set lo up multicast on;" + "".join(
         f"ip link add d{each} type bridge; ip address add 10.9.{each}.1/24 dev d{each};"
         f"ip link set d{each} up multicast on;"

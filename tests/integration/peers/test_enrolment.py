@@ -1,4 +1,4 @@
-"""Enrolment over real TLS on loopback: a board without a certificate gets one, and who must get none."""
+"""Enrolment over real TLS on loopback: which nodes get a certificate, and which are refused."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ async def refusal(
     return caught.value
 
 
-# -- who gets a certificate ----------------------------------------------------------------------
+# -- accepted requests ----------------------------------------------------------------------------
 
 
-async def test_a_board_with_a_token_gets_its_identity_and_can_talk_as_a_member(
+async def test_a_node_with_a_token_gets_its_identity_and_can_connect_as_a_member(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     token = await token_of(issuer)
@@ -56,52 +56,52 @@ async def test_a_board_with_a_token_gets_its_identity_and_can_talk_as_a_member(
     )
     assert (tmp_path / "new" / KEY_FILE).stat().st_mode & 0o777 == 0o600
     reef = PeerNetwork(tmp_path / "reef")
-    board = await reef.node("board", identity)
+    node = await reef.node("board", identity)
     try:
-        board.admit(issuer.node)
-        issuer.node.admit(board)
-        board.dial(issuer.node)
-        await until(lambda: board.transport.connected("desk"))
+        node.admit(issuer.node)
+        issuer.node.admit(node)
+        node.dial(issuer.node)
+        await until(lambda: node.transport.connected("desk"))
     finally:
         await reef.close()
 
 
-async def test_an_enrolled_board_is_no_member_yet(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_an_enrolled_node_is_not_a_member_yet(issuer: EnrolmentServer, tmp_path: Path) -> None:
     await enrol([issuer.address], await token_of(issuer), tmp_path / "new", "board")
     reef = PeerNetwork(tmp_path / "reef")
-    board = await reef.node("board", await asyncio.to_thread(load_identity, tmp_path / "new"))
+    node = await reef.node("board", await asyncio.to_thread(load_identity, tmp_path / "new"))
     try:
-        board.admit(issuer.node)
-        board.dial(issuer.node)
-        await until(lambda: issuer.node.seen and len(board.sleeps.waiting) == 3)
-        assert not board.transport.connected("desk")
+        node.admit(issuer.node)
+        node.dial(issuer.node)
+        await until(lambda: issuer.node.seen and len(node.sleeps.waiting) == 3)
+        assert not node.transport.connected("desk")
     finally:
         await reef.close()
 
 
-async def test_without_a_name_a_board_is_named_after_its_key(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_without_a_name_a_node_is_named_after_its_key(issuer: EnrolmentServer, tmp_path: Path) -> None:
     subject = await enrol([issuer.address], await token_of(issuer), tmp_path / "new")
     assert subject.node_id == f"board-{subject.key_hash.hex()[:12]}"
 
 
-async def test_the_first_address_that_answers_is_enough(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_the_first_address_that_responds_is_enough(issuer: EnrolmentServer, tmp_path: Path) -> None:
     addresses = ["127.0.0.1:1", "no address", issuer.address]
     assert (await enrol(addresses, await token_of(issuer), tmp_path / "new", "board")).node_id == "board"
 
 
-async def test_the_same_board_may_ask_again_when_the_answer_was_lost(
+async def test_the_same_node_may_retry_when_the_response_was_lost(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     token = await token_of(issuer)
     await enrol([issuer.address], token, tmp_path / "new", "board")
-    (tmp_path / "new" / CERTIFICATE_FILE).unlink()  # as if power had been cut before it was written
+    (tmp_path / "new" / CERTIFICATE_FILE).unlink()  # Simulate a power cut before it was written.
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
 
 
-# -- who does not ----------------------------------------------------------------------------------
+# -- refused requests -----------------------------------------------------------------------------
 
 
-async def test_a_used_token_is_no_token_for_another_key(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_a_used_token_is_refused_for_another_key(issuer: EnrolmentServer, tmp_path: Path) -> None:
     token = await token_of(issuer)
     await enrol([issuer.address], token, tmp_path / "first", "board")
     error = await refusal(issuer, token, tmp_path / "second")
@@ -109,7 +109,7 @@ async def test_a_used_token_is_no_token_for_another_key(issuer: EnrolmentServer,
     assert "used by node 'board'" in str(error)
 
 
-async def test_a_used_token_is_no_token_for_another_name_of_the_same_key(
+async def test_a_used_token_is_refused_for_another_name_with_the_same_key(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     token = await token_of(issuer)
@@ -118,7 +118,7 @@ async def test_a_used_token_is_no_token_for_another_name_of_the_same_key(
     assert (await refusal(issuer, token, tmp_path / "new", "other")).reason == "used-token"
 
 
-async def test_of_two_boards_at_once_with_one_token_one_is_enrolled(
+async def test_only_one_of_two_concurrent_nodes_with_the_same_token_is_enrolled(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     token = await token_of(issuer)
@@ -141,26 +141,24 @@ async def test_a_revoked_token_is_refused(issuer: EnrolmentServer, tmp_path: Pat
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "unknown-token"
 
 
-async def test_a_token_expires_by_running_time_where_no_clock_is_right(
+async def test_a_token_expires_by_uptime_if_the_clock_is_not_trusted(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     issuer.clock.set_wall(0, "unknown")
     token = await token_of(issuer, lifetime_s=5 * AGE_S, created_us=0)
     for _ in range(5):
         assert (await asyncio.to_thread(JoinTokens(issuer.directory).tokens))[0].lives(None)
-        await pass_a_minute(issuer)
+        await advance_a_minute(issuer)
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "unknown-token"
 
 
-async def test_a_token_expires_by_the_clock_where_it_is_right(
-    issuer: EnrolmentServer, tmp_path: Path
-) -> None:
+async def test_a_token_expires_by_the_clock_if_it_is_trusted(issuer: EnrolmentServer, tmp_path: Path) -> None:
     token = await token_of(issuer)
     issuer.clock.advance(3600 * 1000)
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "unknown-token"
 
 
-async def pass_a_minute(issuer: EnrolmentServer) -> None:
+async def advance_a_minute(issuer: EnrolmentServer) -> None:
     def left() -> int:
         return JoinTokens(issuer.directory).tokens()[0].left_s
 
@@ -180,29 +178,29 @@ async def test_the_name_of_a_member_needs_a_token_for_that_very_name(
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
 
 
-async def test_a_removed_node_needs_a_token_as_a_stranger_does(
+async def test_a_removed_node_needs_a_token_like_any_other_node(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
-    """Its certificate is of the authority still; at this door it counts for nothing."""
+    """The removed node's certificate is still signed by the authority, but enrolment ignores it."""
     await enrol([issuer.address], await token_of(issuer), tmp_path / "removed", "board")
     identity = await asyncio.to_thread(load_identity, tmp_path / "removed")
     context = identity.dial
     context.set_alpn_protocols(["shoal-enrol/1"])
     request = await asyncio.to_thread(lambda: make_request("board", node_key(tmp_path / "removed")))
-    answer = await asked(issuer, Join(b"x" * 16, "board", request), context)
-    assert isinstance(answer, Denied)
-    assert answer.reason == "unknown-token"
+    response = await asked(issuer, Join(b"x" * 16, "board", request), context)
+    assert isinstance(response, Denied)
+    assert response.reason == "unknown-token"
 
 
 async def asked(issuer: EnrolmentServer, join: Join, context: Any = None) -> Any:
-    """The answer to a join that a test made by hand."""
+    """Sends a join request that the test has built, and returns the response."""
     asker = await Asker.call(issuer.address, context or joining_context())
     offer = await receive(asker.reader, Offer)
     assert offer.version == 1
     send(asker.writer, join)
-    answer = await receive(asker.reader, Enrolled | Denied)
+    response = await receive(asker.reader, Enrolled | Denied)
     asker.writer.transport.abort()
-    return answer
+    return response
 
 
 @pytest.mark.parametrize(
@@ -220,21 +218,21 @@ async def test_a_bad_request_is_refused_and_does_not_use_the_token_up(
     issuer: EnrolmentServer, tmp_path: Path, request_pem: bytes, node_id: str
 ) -> None:
     token = await token_of(issuer)
-    answer = await asked(issuer, Join(read_token(token).secret, node_id, request_pem))
-    assert isinstance(answer, Denied)
-    assert answer.reason == "malformed"
+    response = await asked(issuer, Join(read_token(token).secret, node_id, request_pem))
+    assert isinstance(response, Denied)
+    assert response.reason == "malformed"
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
 
 
-async def test_a_request_is_not_looked_at_without_a_token(
+async def test_a_request_is_not_parsed_without_a_valid_token(
     issuer: EnrolmentServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looked: list[bytes] = []
-    monkeypatch.setattr(enroller_module, "request_key_hash", looked.append)
+    parsed: list[bytes] = []
+    monkeypatch.setattr(enroller_module, "request_key_hash", parsed.append)
     await token_of(issuer)
-    answer = await asked(issuer, Join(b"\0" * 16, "board", make_request("board", make_key())))
-    assert answer.reason == "unknown-token"
-    assert looked == []
+    response = await asked(issuer, Join(b"\0" * 16, "board", make_request("board", make_key())))
+    assert response.reason == "unknown-token"
+    assert parsed == []
 
 
 FRAMES = {
@@ -250,17 +248,21 @@ FRAMES = {
 
 
 @pytest.mark.parametrize("frame", FRAMES.values(), ids=FRAMES)
-async def test_a_bad_frame_ends_the_connection_without_a_word(issuer: EnrolmentServer, frame: bytes) -> None:
+async def test_a_bad_frame_closes_the_connection_without_a_response(
+    issuer: EnrolmentServer, frame: bytes
+) -> None:
     asker = await Asker.call(issuer.address, joining_context())
     await receive(asker.reader, Offer)
     asker.writer.write(frame)
-    async with asyncio.timeout(TURN_S / 2):  # at once, and not when its time is over
+    async with asyncio.timeout(TURN_S / 2):  # It closes well before the timeout.
         assert await asker.rest() == b""
     await until(lambda: not issuer.enroller._serving)
 
 
 @pytest.mark.parametrize("frame", [b"", encode(ControlMessage(pack(Join(b"x", "board", b"request"))))[:-1]])
-async def test_who_leaves_in_the_middle_leaves_nothing_behind(issuer: EnrolmentServer, frame: bytes) -> None:
+async def test_a_client_that_disconnects_midway_leaves_no_state(
+    issuer: EnrolmentServer, frame: bytes
+) -> None:
     asker = await Asker.call(issuer.address, joining_context())
     await receive(asker.reader, Offer)
     asker.writer.write(frame)
@@ -269,14 +271,14 @@ async def test_who_leaves_in_the_middle_leaves_nothing_behind(issuer: EnrolmentS
     assert not issuer.enroller._in_flight
 
 
-async def test_who_says_nothing_is_dropped(tmp_path: Path) -> None:
+async def test_a_silent_client_is_dropped(tmp_path: Path) -> None:
     async with enrolment_server(tmp_path / "desk", timeout_s=0.05) as issuer:
         asker = await Asker.call(issuer.address, joining_context())
         await asker.rest()
         assert not issuer.enroller._serving
 
 
-async def test_a_crowd_at_the_desk_is_bounded(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_concurrent_enrolments_are_limited(issuer: EnrolmentServer, tmp_path: Path) -> None:
     token = await token_of(issuer)
     first = [await Asker.call(issuer.address, joining_context()) for _ in range(2)]
     for asker in first:
@@ -290,8 +292,10 @@ async def test_a_crowd_at_the_desk_is_bounded(issuer: EnrolmentServer, tmp_path:
     assert not issuer.enroller._in_flight
 
 
-async def test_who_fails_too_often_waits_for_the_next_minute(issuer: EnrolmentServer, tmp_path: Path) -> None:
-    await until(lambda: issuer.sleeps.waiting)  # the first minute has begun
+async def test_a_client_that_fails_too_often_is_blocked_until_the_next_minute(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
+    await until(lambda: issuer.sleeps.waiting)  # The first minute has begun.
     request = make_request("board", make_key())
     for _ in range(5):
         assert (await asked(issuer, Join(b"guess", "board", request))).reason == "unknown-token"
@@ -305,32 +309,31 @@ async def test_who_fails_too_often_waits_for_the_next_minute(issuer: EnrolmentSe
     assert issuer.enroller._failed.total() == 0
 
 
-# -- whom the board believes -----------------------------------------------------------------------
+# -- which servers the joining node trusts --------------------------------------------------------
 
 
-async def test_a_token_of_another_authority_says_nothing_to_this_one(
-    issuer: EnrolmentServer, tmp_path: Path
-) -> None:
-    async with enrolment_server(tmp_path / "lagoon", "reef") as other:  # the same name, another authority
+async def test_a_token_is_not_sent_to_another_authority(issuer: EnrolmentServer, tmp_path: Path) -> None:
+    # The name is the same, the authority is not.
+    async with enrolment_server(tmp_path / "lagoon", "reef") as other:
         token = await token_of(other)
-        heard: list[Any] = []
+        received: list[Any] = []
         real = issuer.enroller._enrol
 
         async def listening(*arguments: Any) -> Any:
-            heard.append(arguments)
+            received.append(arguments)
             return await real(*arguments)
 
         issuer.enroller._enrol = listening  # type: ignore[method-assign]
         with pytest.raises(Unreachable, match="nothing was sent to it"):
             await enrol([issuer.address], token, tmp_path / "new", "board")
         await until(lambda: not issuer.enroller._serving)
-        assert heard == []
+        assert received == []
 
 
-async def test_a_node_without_the_authoritys_key_cannot_stand_between(
+async def test_a_node_without_the_authoritys_key_cannot_impersonate_it(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
-    """A removed or stolen node has a certificate and may have heard an offer, and still is not believed."""
+    """A removed or stolen node has a certificate and may replay an offer, but it is still not trusted."""
     token = await token_of(issuer)
     asker = await Asker.call(issuer.address, joining_context())
     offer = await receive(asker.reader, Offer)
@@ -352,7 +355,7 @@ async def test_a_node_without_the_authoritys_key_cannot_stand_between(
     assert joins == [b""]
 
 
-async def test_what_is_given_must_be_what_was_asked_for(
+async def test_a_certificate_for_another_node_or_key_is_rejected(
     issuer: EnrolmentServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = make_request("other", make_key())
@@ -367,7 +370,7 @@ async def test_what_is_given_must_be_what_was_asked_for(
     assert not (tmp_path / "new" / CERTIFICATE_FILE).exists()
 
 
-async def test_a_node_that_holds_no_key_enrols_nobody(tmp_path: Path) -> None:
+async def test_a_node_without_the_authoritys_key_enrols_nobody(tmp_path: Path) -> None:
     reef = PeerNetwork(tmp_path / "reef")
     node = await reef.node("one")
     try:
@@ -382,7 +385,7 @@ async def test_a_node_that_holds_no_key_enrols_nobody(tmp_path: Path) -> None:
 # -- directories -----------------------------------------------------------------------------------
 
 
-async def test_a_directory_with_a_certificate_is_left_alone_unless_it_is_renewed(
+async def test_an_existing_certificate_is_replaced_only_on_renewal(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     first = await enrol([issuer.address], await token_of(issuer), tmp_path / "new", "board")
@@ -395,7 +398,7 @@ async def test_a_directory_with_a_certificate_is_left_alone_unless_it_is_renewed
     assert (await asyncio.to_thread(load_identity, tmp_path / "new")).key_hash == second.key_hash
 
 
-async def test_a_damaged_token_file_enrols_nobody_and_is_told_here_only(
+async def test_a_damaged_token_file_enrols_nobody_and_the_details_are_only_logged(
     issuer: EnrolmentServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     token = await token_of(issuer)
@@ -408,7 +411,7 @@ async def test_a_damaged_token_file_enrols_nobody_and_is_told_here_only(
     assert "repair or remove it" in caplog.text
 
 
-async def test_a_board_enrols_at_its_first_start_and_erases_the_token(
+async def test_a_node_enrols_at_its_first_start_and_erases_the_token(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     file = tmp_path / "token"
@@ -422,7 +425,7 @@ async def test_a_board_enrols_at_its_first_start_and_erases_the_token(
     assert not file.exists()
 
 
-async def test_a_board_waits_for_the_one_that_enrols_it(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_a_node_waits_for_the_enrolment_server(issuer: EnrolmentServer, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(await token_of(issuer))
     addresses = ["127.0.0.1:1"]
@@ -435,7 +438,7 @@ async def test_a_board_waits_for_the_one_that_enrols_it(issuer: EnrolmentServer,
     assert (tmp_path / "new" / CERTIFICATE_FILE).exists()
 
 
-async def test_a_board_that_waits_can_be_told_to_stop(tmp_path: Path) -> None:
+async def test_a_node_that_waits_for_enrolment_can_be_stopped(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(write_token(TokenText(bytes(32), bytes(16))))
     stop = asyncio.Event()
@@ -454,14 +457,16 @@ async def test_a_file_without_a_join_token_stops_the_start(tmp_path: Path, conte
         await enrol_at_first_start(tmp_path / "new", file, ["a:1"], "board", stop=asyncio.Event())
 
 
-async def test_a_board_without_anybody_to_ask_says_so(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_enrolment_without_seeds_is_a_configuration_error(
+    issuer: EnrolmentServer, tmp_path: Path
+) -> None:
     file = tmp_path / "token"
     file.write_text(await token_of(issuer))
     with pytest.raises(ConfigError, match="seeds"):
         await enrol_at_first_start(tmp_path / "new", file, [], "board", stop=asyncio.Event())
 
 
-async def test_a_board_that_is_refused_does_not_try_for_ever(issuer: EnrolmentServer, tmp_path: Path) -> None:
+async def test_a_refused_node_does_not_retry(issuer: EnrolmentServer, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(await token_of(issuer, "kitchen"))
     with pytest.raises(EnrolmentRefused, match="kitchen"):
@@ -469,7 +474,7 @@ async def test_a_board_that_is_refused_does_not_try_for_ever(issuer: EnrolmentSe
     assert file.exists()
 
 
-def test_the_kit_itself_makes_tokens_of_the_authority(tmp_path: Path) -> None:
+def test_the_test_helpers_require_an_authority_and_a_node_certificate(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="shoal ca init"):
         make_token(tmp_path)
     with pytest.raises(CertificateError):

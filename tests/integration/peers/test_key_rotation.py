@@ -1,4 +1,4 @@
-"""Keys and authorities that are replaced while nodes talk to each other: real sockets, real TLS, no message lost."""
+"""Keys and authorities are replaced while nodes communicate over real TLS, and no message is lost."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from tests.support.simulation.seeds import quick_first
 NAMES = ("one", "two", "three")
 
 
-class Boards:
-    """Three nodes, each with its directory, that trust and dial each other."""
+class Nodes:
+    """Three nodes that trust and dial each other, each with its own directory."""
 
     def __init__(self, place: Path) -> None:
         self.place = place
@@ -58,7 +58,7 @@ class Boards:
                     await node.until_connected(name)
 
     async def all_talk(self) -> None:
-        """A message from each to each other."""
+        """Sends a message from every node to every other node."""
         self.sent += 1
         for node in self.nodes.values():
             for name in NAMES:
@@ -68,13 +68,13 @@ class Boards:
             await until(lambda node=node: [value for _, value in node.received].count(self.sent) == 2)
 
     async def bring(self, now: Authorities) -> None:
-        """`ca.pem` to each node, one after the other; all go on talking in between."""
+        """Installs `ca.pem` on one node at a time, and checks after each that all nodes still communicate."""
         for name in NAMES:
             await asyncio.to_thread(write_durably, self.place / name / CA_FILE, now.ca_pem)
             await self.reload(name)
 
     async def renew(self, now: Authorities, *, key: bool) -> None:
-        """A certificate for each node, one after the other, and another key; the membership hears of it first."""
+        """Issues a certificate, and optionally a new key, to one node at a time. The peers learn the key first."""
         for name in NAMES:
             await asyncio.to_thread(issue, now.signing, name, self.place / name, ca_pem=now.ca_pem, renew=key)
             await self.reload(name)
@@ -85,18 +85,18 @@ class Boards:
             if node.node_id != name:
                 node.key_hashes[name].add(identity.key_hash)
         self.nodes[name].transport.reload(identity)
-        await self.all_talk()  # on the connections that are there
+        await self.all_talk()  # This uses the existing connections.
         for link in [link for node in self.nodes.values() for link in node.transport._links]:
             link.end()
         for node in self.nodes.values():
-            await node.tick()  # within a second a node takes so many callers and no more
-        await self.all_connected()  # and on new ones
+            await node.tick()  # Reset the limit on connections per second.
+        await self.all_connected()  # Repeat the check on new connections.
         await self.all_talk()
 
 
 @pytest.fixture
-async def boards(tmp_path: Path) -> AsyncIterator[Boards]:
-    made = Boards(tmp_path)
+async def nodes(tmp_path: Path) -> AsyncIterator[Nodes]:
+    made = Nodes(tmp_path)
     try:
         await made.start()
         yield made
@@ -104,52 +104,52 @@ async def boards(tmp_path: Path) -> AsyncIterator[Boards]:
         await made.reef.close()
 
 
-async def test_every_key_is_renewed_while_all_talk(boards: Boards) -> None:
-    before = {name: node.identity.key_hash for name, node in boards.nodes.items()}
-    await boards.renew(await asyncio.to_thread(load_authority, boards.ca_dir), key=True)
-    assert all(node.transport.identity.key_hash != before[name] for name, node in boards.nodes.items())
+async def test_every_key_is_renewed_while_all_nodes_communicate(nodes: Nodes) -> None:
+    before = {name: node.identity.key_hash for name, node in nodes.nodes.items()}
+    await nodes.renew(await asyncio.to_thread(load_authority, nodes.ca_dir), key=True)
+    assert all(node.transport.identity.key_hash != before[name] for name, node in nodes.nodes.items())
 
 
 @pytest.mark.parametrize("key", quick_first([True, False]), ids=["with new keys", "with the same keys"])
-async def test_an_authority_is_replaced_while_all_talk(boards: Boards, key: bool) -> None:
-    first = await asyncio.to_thread(load_authority, boards.ca_dir)
-    await boards.bring(await asyncio.to_thread(rotate, boards.ca_dir, "begin"))
-    await boards.renew(await asyncio.to_thread(rotate, boards.ca_dir, "switch"), key=key)
-    last = await asyncio.to_thread(rotate, boards.ca_dir, "finish")
-    await boards.bring(last)
-    for node in boards.nodes.values():
+async def test_an_authority_is_replaced_while_all_nodes_communicate(nodes: Nodes, key: bool) -> None:
+    first = await asyncio.to_thread(load_authority, nodes.ca_dir)
+    await nodes.bring(await asyncio.to_thread(rotate, nodes.ca_dir, "begin"))
+    await nodes.renew(await asyncio.to_thread(rotate, nodes.ca_dir, "switch"), key=key)
+    last = await asyncio.to_thread(rotate, nodes.ca_dir, "finish")
+    await nodes.bring(last)
+    for node in nodes.nodes.values():
         assert roots(node.transport.identity.ca_pem) == (last.signing.certificate,)
     assert last.signing != first.signing
 
 
 @pytest.mark.soak
-async def test_who_was_away_during_a_rotation_is_a_stranger_after_it(
-    boards: Boards, tmp_path: Path, caplog: pytest.LogCaptureFixture
+async def test_a_node_that_missed_a_rotation_is_refused_afterwards(
+    nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    away = await asyncio.to_thread(load_identity, boards.place / "three")
-    await boards.bring(await asyncio.to_thread(rotate, boards.ca_dir, "begin"))
-    await boards.renew(await asyncio.to_thread(rotate, boards.ca_dir, "switch"), key=True)
-    await boards.bring(await asyncio.to_thread(rotate, boards.ca_dir, "finish"))
-    seen = len(boards.nodes["one"].seen)
-    boards.nodes["three"].transport.reload(away)  # as a board that was off all the time
-    for link in list(boards.nodes["three"].transport._links):
+    away = await asyncio.to_thread(load_identity, nodes.place / "three")
+    await nodes.bring(await asyncio.to_thread(rotate, nodes.ca_dir, "begin"))
+    await nodes.renew(await asyncio.to_thread(rotate, nodes.ca_dir, "switch"), key=True)
+    await nodes.bring(await asyncio.to_thread(rotate, nodes.ca_dir, "finish"))
+    seen = len(nodes.nodes["one"].seen)
+    nodes.nodes["three"].transport.reload(away)  # Simulate a node that was off throughout.
+    for link in list(nodes.nodes["three"].transport._links):
         link.end()
     with caplog.at_level(logging.DEBUG, "shoal.transport"):
-        await until(lambda: (boards.nodes["three"].retry(), "no connection to one" in caplog.text)[1])
-    assert not boards.nodes["three"].transport.connected("one")
-    assert len(boards.nodes["one"].seen) == seen
+        await until(lambda: (nodes.nodes["three"].retry(), "no connection to one" in caplog.text)[1])
+    assert not nodes.nodes["three"].transport.connected("one")
+    assert len(nodes.nodes["one"].seen) == seen
 
 
-# -- files that change under a node ----------------------------------------------------------------
+# -- key files that change while a node runs ------------------------------------------------------
 
 
 async def watch(directory: Path, use: Callable[[TlsIdentity], None], sleeps: Sleeps) -> None:
-    """Follow a node's keys as a ClusterNode does."""
+    """Watches a node's key files as a ClusterNode does."""
     await KeyWatch(identity_files(directory), partial(load_identity, directory), use, sleep=sleeps).run()
 
 
 class Watched:
-    """A watch whose looks happen when the test says so."""
+    """A key watch that polls only when the test asks it to."""
 
     def __init__(self, directory: Path) -> None:
         self.loaded: list[TlsIdentity] = []
@@ -173,7 +173,7 @@ async def watched(tmp_path: Path) -> AsyncIterator[Watched]:
     await asyncio.gather(made.task, return_exceptions=True)
 
 
-async def test_new_files_are_used_and_old_ones_not_again(watched: Watched, tmp_path: Path) -> None:
+async def test_changed_files_are_loaded_once(watched: Watched, tmp_path: Path) -> None:
     await watched.poll()
     assert watched.loaded == []
     now = await asyncio.to_thread(load_authority, tmp_path / "ca")
@@ -184,7 +184,7 @@ async def test_new_files_are_used_and_old_ones_not_again(watched: Watched, tmp_p
     assert [identity.key_hash for identity in watched.loaded] == [on_disk.key_hash]
 
 
-async def test_files_that_do_not_fit_together_wait_until_they_do(
+async def test_mismatched_files_are_not_used_until_they_match(
     watched: Watched, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     certificate = tmp_path / "board" / CERTIFICATE_FILE
@@ -200,7 +200,7 @@ async def test_files_that_do_not_fit_together_wait_until_they_do(
     assert len(watched.loaded) == 1
 
 
-async def test_files_of_another_node_are_not_taken(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_files_of_another_node_are_not_used(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = await asyncio.to_thread(make_authority, tmp_path / "ca")
     reef = PeerNetwork(tmp_path / "nodes")
     await asyncio.to_thread(issue, authority, "board", tmp_path / "board")

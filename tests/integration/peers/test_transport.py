@@ -1,4 +1,4 @@
-"""The peer transport over real TLS on loopback: messages, breaks, and who is let in."""
+"""The peer transport over real TLS on loopback: messages, broken connections and admission."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[PeerNetwork]:
         yield made
 
 
-async def test_messages_arrive_in_order_as_they_were(cluster: PeerNetwork) -> None:
+async def test_messages_arrive_in_order_and_unchanged(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await until(lambda: one.transport.send("two", pack(Note("first", b"\x00\xff")), bulk=True))
     for number in range(100):
@@ -37,7 +37,7 @@ async def test_messages_arrive_in_order_as_they_were(cluster: PeerNetwork) -> No
     assert one.received == []
 
 
-async def test_what_one_turn_sends_leaves_in_one_write(
+async def test_messages_of_one_loop_iteration_are_sent_in_one_write(
     cluster: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one, _ = await cluster.pair()
@@ -53,7 +53,7 @@ async def test_what_one_turn_sends_leaves_in_one_write(
     assert len(writes) == 1
 
 
-async def test_what_would_wait_too_long_is_dropped(cluster: PeerNetwork) -> None:
+async def test_messages_beyond_the_queue_limit_are_dropped(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     sent = [one.transport.send("two", random_bytes(1024 * 1024)) for _ in range(20)]
     assert sent == [True] * 8 + [False] * 12
@@ -69,7 +69,7 @@ async def test_a_large_message_arrives(cluster: PeerNetwork) -> None:
     await until(lambda: two.received == [("one", large)])
 
 
-async def test_nothing_is_sent_to_whom_there_is_no_connection(cluster: PeerNetwork) -> None:
+async def test_nothing_is_sent_to_a_peer_without_a_connection(cluster: PeerNetwork) -> None:
     one = await cluster.node("one")
     assert not one.transport.send("two", "hello")
     assert not one.transport.connected("two")
@@ -85,7 +85,7 @@ async def test_round_trips_are_measured(cluster: PeerNetwork) -> None:
     assert one.transport.rtt_ms("two") == 7
 
 
-async def test_a_break_that_mends_loses_nobody(cluster: PeerNetwork) -> None:
+async def test_a_peer_that_reconnects_is_not_reported_as_lost(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await one.tick()
     first = one.transport._diallers["two"].control
@@ -95,10 +95,10 @@ async def test_a_break_that_mends_loses_nobody(cluster: PeerNetwork) -> None:
     await until(lambda: not first.ready)
     await until(lambda: one.transport.connected("two"))
     assert one.lost == []
-    assert "two" in one.broken  # what was on its way may be lost
+    assert "two" in one.broken  # Messages in flight may have been lost.
 
 
-async def test_a_process_that_is_gone_is_told_at_once(cluster: PeerNetwork) -> None:
+async def test_a_stopped_peer_is_reported_immediately(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await one.tick()
     await two.transport.close()
@@ -111,7 +111,7 @@ async def test_a_process_that_is_gone_is_told_at_once(cluster: PeerNetwork) -> N
     assert one.lost == ["two"]
 
 
-async def test_pauses_between_tries_grow_and_vary(cluster: PeerNetwork) -> None:
+async def test_retry_delays_grow_and_have_jitter(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     await two.transport.close()
     pauses = []
@@ -124,18 +124,18 @@ async def test_pauses_between_tries_grow_and_vary(cluster: PeerNetwork) -> None:
 
 
 async def test_a_peer_that_comes_back_and_connects_is_dialled_at_once(cluster: PeerNetwork) -> None:
-    """Until then it hears nothing from here, so a board that was started again would wait for its leader."""
+    """Otherwise a restarted node would wait for its leader until the leader's retry delay has passed."""
     one, two = await cluster.pair()
     await two.transport.close()
     again = await cluster.node("two", two.identity)
     one.dial(again)
-    await until(lambda: len(one.sleeps.waiting) == 3)  # both connections pause before their next try
+    await until(lambda: len(one.sleeps.waiting) == 3)  # Both connections are waiting to retry.
     again.admit(one)
     again.dial(one)
     await until(lambda: one.transport.connected("two"))
 
 
-async def test_a_peer_does_not_respond_from_a_short_silence_until_its_next_pong(cluster: PeerNetwork) -> None:
+async def test_a_briefly_silent_peer_counts_as_unresponsive_until_its_next_pong(cluster: PeerNetwork) -> None:
     one, _ = await cluster.pair()
     await until(lambda: sum(link.ready for link in one.transport._links) == 2)
     one.clock.advance(1_200)
@@ -143,7 +143,7 @@ async def test_a_peer_does_not_respond_from_a_short_silence_until_its_next_pong(
     one.clock.advance(100)
     assert not one.transport.responds("two")
     assert one.transport.connected("two")
-    await until(lambda: one.transport.responds("two"))  # without a tick: asking has sent a ping
+    await until(lambda: one.transport.responds("two"))  # No tick is needed, because `responds` sent a ping.
 
 
 async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: PeerNetwork) -> None:
@@ -152,15 +152,15 @@ async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: PeerNetwork) 
     assert control is not None
     for link in two.transport._links:
         assert link._transport is not None
-        link._transport.pause_reading()  # as a process that is stopped
+        link._transport.pause_reading()  # Simulate a suspended process.
     await one.tick(6)
     await until(control.ended.done)
     await until(lambda: one.transport.connected("two"))
     assert one.lost == []
 
 
-async def test_a_message_may_take_longer_than_silence(cluster: PeerNetwork) -> None:
-    """As a large event does on a slow network: the pings that are to be answered are behind it."""
+async def test_a_message_may_take_longer_than_the_silence_timeout(cluster: PeerNetwork) -> None:
+    """On a slow network, a large event delays the pings that are queued behind it."""
     one, two = await cluster.pair()
     await until(lambda: one.transport._diallers["two"].bulk)
     bulk = one.transport._diallers["two"].bulk
@@ -188,7 +188,7 @@ async def test_a_caller_that_goes_silent_is_dropped(cluster: PeerNetwork) -> Non
     await until(lambda: all(link.ended.done() for link in links))
 
 
-async def test_connections_that_are_used_live_on(cluster: PeerNetwork) -> None:
+async def test_active_connections_stay_open(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     control = one.transport._diallers["two"].control
     assert control is not None
@@ -202,7 +202,7 @@ async def test_connections_that_are_used_live_on(cluster: PeerNetwork) -> None:
     assert control.ready
 
 
-async def test_who_is_not_dialled_any_more_is_closed(cluster: PeerNetwork) -> None:
+async def test_a_peer_that_is_no_longer_dialled_is_disconnected(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     one.transport.dial({})
     await until(lambda: not two.transport._links)
@@ -220,7 +220,7 @@ async def test_a_node_that_moved_is_found_at_its_new_address(cluster: PeerNetwor
     await one.until_connected("two")
 
 
-async def test_a_probe_finds_who_is_there_and_leaves(cluster: PeerNetwork) -> None:
+async def test_a_probe_identifies_the_peer_and_disconnects(cluster: PeerNetwork) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
     one.transport.probe([two.address, two.address, one.address])
     await until(lambda: one.seen and two.seen)
@@ -234,24 +234,24 @@ async def test_a_probe_finds_who_is_there_and_leaves(cluster: PeerNetwork) -> No
     await until(lambda: len(one.seen) == 2)
 
 
-async def test_of_many_addresses_eight_are_tried_at_a_time(cluster: PeerNetwork) -> None:
+async def test_at_most_eight_addresses_are_probed_at_a_time(cluster: PeerNetwork) -> None:
     one = await cluster.node("one")
     one.transport.probe([f"127.0.0.1:{port}" for port in range(1, 2000)])
     assert len(one.transport._probing) == 8
 
 
-async def test_addresses_that_nobody_answers_at_keep_no_other_from_its_turn(cluster: PeerNetwork) -> None:
-    """Of a LAN's addresses most are nobody's, and the one that counts may be told last."""
+async def test_unreachable_addresses_do_not_starve_the_others(cluster: PeerNetwork) -> None:
+    """Most addresses on a LAN are unused, and the right one may be listed last."""
     one, two = await cluster.node("one"), await cluster.node("two")
-    told = [f"127.0.0.1:{port}" for port in range(1, 20)] + [two.address]
+    addresses = [f"127.0.0.1:{port}" for port in range(1, 20)] + [two.address]
     for _ in range(3):
-        one.transport.probe(told)
+        one.transport.probe(addresses)
         await until(lambda: not one.transport._probing or one.seen)
         one.clock.advance(1000)
     await until(lambda: [peer.address for peer in one.seen] == [two.address])
 
 
-async def test_another_node_at_the_address_is_not_talked_to(
+async def test_an_unexpected_node_at_an_address_is_not_connected(
     cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
@@ -263,15 +263,15 @@ async def test_another_node_at_the_address_is_not_talked_to(
     assert not one.transport.connected("three")
 
 
-async def test_a_clone_of_this_node_is_told_from_itself(cluster: PeerNetwork) -> None:
-    twins: list[PeerSeen] = []
-    one = await cluster.node("one", duplicate=twins.append)
+async def test_a_node_distinguishes_its_clone_from_itself(cluster: PeerNetwork) -> None:
+    duplicates: list[PeerSeen] = []
+    one = await cluster.node("one", duplicate=duplicates.append)
     clone = await cluster.node("one", one.identity)
     clone.said = structs.replace(one.said, life=ProcessInstance(b"of the clone"))
     one.transport.probe([one.address, clone.address])
-    await until(lambda: twins)
+    await until(lambda: duplicates)
     await until(lambda: not one.transport._probing)
-    assert [seen.reached for seen in twins if seen.reached] == [clone.address]
+    assert [seen.reached for seen in duplicates if seen.reached] == [clone.address]
     assert one.seen == []
 
 
@@ -285,21 +285,21 @@ async def test_a_new_key_is_used_for_new_connections_and_drops_no_old_ones(clust
     assert one.transport.send("two", "still the old connection")
     await until(lambda: len(two.received) == 1)
     assert control.ready
-    two.key_hashes["one"] = {renewed.key_hash}  # the configuration change is applied
+    two.key_hashes["one"] = {renewed.key_hash}  # Apply the configuration change.
     two.transport.recheck()
     await until(control.ended.done)
     await one.until_connected("two")
     assert two.seen[-1].key_hash == renewed.key_hash
 
 
-async def test_a_connection_for_http_is_handed_to_it(cluster: PeerNetwork) -> None:
+async def test_an_http_connection_is_passed_to_the_http_server(cluster: PeerNetwork) -> None:
     two = await cluster.node("two", http=Echo)
     one = await cluster.node("one")
-    assert await http_answer(one, two) == b""  # nobody said hello before
+    assert await http_response(one, two) == b""  # The caller has not sent a hello yet.
     await cluster.join(one, two)
-    assert await http_answer(one, two) == b"GET /"
+    assert await http_response(one, two) == b"GET /"
     two.members.clear()
-    assert await http_answer(one, two) == b""
+    assert await http_response(one, two) == b""
 
 
 async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
@@ -315,8 +315,8 @@ async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
     await until(lambda: all(not link.handed_over for link in two.transport._links))
 
 
-async def test_http_that_closes_its_connection_twice_stops_nothing(cluster: PeerNetwork) -> None:
-    """As aiohttp does. asyncio forgets TLS at the second time, and then has no answer to anything."""
+async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork) -> None:
+    """This imitates aiohttp. On the second close asyncio drops its TLS state, and later calls fail."""
     one, two = await cluster.pair(http=Impatient)
     reader, writer = await open_http(one, two)
     writer.write(b"GET /")
@@ -354,7 +354,7 @@ async def open_http(one: Node, two: Node) -> tuple[asyncio.StreamReader, asyncio
     return await asyncio.open_connection(host, int(port), ssl=tls, server_hostname="")
 
 
-async def http_answer(one: Node, two: Node) -> bytes:
+async def http_response(one: Node, two: Node) -> bytes:
     reader, writer = await open_http(one, two)
     try:
         writer.write(b"GET /")
@@ -366,11 +366,11 @@ async def http_answer(one: Node, two: Node) -> bytes:
 
 
 def random_bytes(count: int) -> bytes:
-    """Such that LZ4 finds nothing in them."""
+    """Bytes that LZ4 cannot compress."""
     return random.Random(1).randbytes(count)
 
 
-async def test_a_door_that_could_not_open_is_tried_again(
+async def test_a_failed_accept_is_retried(
     cluster: PeerNetwork, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")

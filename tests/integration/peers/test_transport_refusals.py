@@ -1,4 +1,4 @@
-"""Who is not let in over the peer port, and what such a one costs: real sockets, real TLS."""
+"""Which callers the peer port refuses, and the limits on the resources they use, over real sockets and TLS."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[PeerNetwork]:
 
 
 class Caller:
-    """A TLS client of a test's own, which speaks frames by hand."""
+    """A TLS client that sends the frames that a test gives it."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader, self.writer = reader, writer
@@ -49,11 +49,11 @@ class Caller:
         host, port = node.address.split(":")
         return cls(*await asyncio.open_connection(host, int(port), ssl=context, server_hostname=""))
 
-    def say(self, value: Any) -> None:
+    def send(self, value: Any) -> None:
         self.writer.write(encode(value))
 
-    async def is_connected_from(self) -> list[Any]:
-        """All that comes until the other side closes."""
+    async def read_until_closed(self) -> list[Any]:
+        """Returns everything received until the other side closes."""
         values: list[Any] = []
         try:
             async with asyncio.timeout(20):
@@ -67,12 +67,12 @@ class Caller:
 
 
 def hello(node_id: str, cluster_id: str = CLUSTER, **changes: Any) -> ControlMessage:
-    said = Hello(1, cluster_id, node_id, incarnation(node_id), (), "", False, 1)
-    return ControlMessage(pack(msgspec.structs.replace(said, **changes)))
+    greeting = Hello(1, cluster_id, node_id, incarnation(node_id), (), "", False, 1)
+    return ControlMessage(pack(msgspec.structs.replace(greeting, **changes)))
 
 
 async def member(cluster: PeerNetwork) -> tuple[Node, TlsIdentity]:
-    """A node, and the identity of another that it trusts."""
+    """Returns a node and the identity of another node that it trusts."""
     two = await cluster.node("two")
     identity = await asyncio.to_thread(cluster.identity, "one")
     two.members["one"] = incarnation("one")
@@ -81,26 +81,26 @@ async def member(cluster: PeerNetwork) -> tuple[Node, TlsIdentity]:
 
 
 async def refused(two: Node, context: ssl.SSLContext, *values: Any) -> list[Any]:
-    """Say something to a node; all that it says before it closes."""
+    """Sends values to a node, and returns everything that the node sends before it closes."""
     caller = await Caller.call(two, context)
     for value in values:
-        caller.say(value)
-    heard = await caller.is_connected_from()
+        caller.send(value)
+    received = await caller.read_until_closed()
     assert two.received == []
-    return heard
+    return received
 
 
-async def test_a_member_that_says_hello_is_heard(cluster: PeerNetwork) -> None:
+async def test_messages_of_a_member_are_received_after_its_hello(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
-    caller.say(hello("one"))
-    caller.say("message")
+    caller.send(hello("one"))
+    caller.send("message")
     await until(lambda: two.received == [("one", "message")])
     caller.writer.close()
 
 
 @pytest.mark.parametrize(
-    ("said", "reason"),
+    ("greeting", "reason"),
     [
         (hello("one", version=2), "version"),
         (hello("one", cluster_id="lagoon"), "not-as-certified"),
@@ -114,19 +114,19 @@ async def test_a_member_that_says_hello_is_heard(cluster: PeerNetwork) -> None:
     ],
     ids=["version", "cluster", "node", "incarnation", "no incarnation", "long", "control", "many", "known"],
 )
-async def test_a_hello_that_does_not_fit_is_refused_and_told_why(
-    cluster: PeerNetwork, said: ControlMessage, reason: str
+async def test_an_invalid_hello_is_refused_with_the_reason(
+    cluster: PeerNetwork, greeting: ControlMessage, reason: str
 ) -> None:
     two, identity = await member(cluster)
-    heard = await refused(two, identity.dial, said, "message")
-    assert heard[-1][:2] == ["refused", reason]
+    received = await refused(two, identity.dial, greeting, "message")
+    assert received[-1][:2] == ["refused", reason]
 
 
 async def test_a_key_that_is_not_the_members_is_refused(cluster: PeerNetwork) -> None:
     two, _ = await member(cluster)
     other = await asyncio.to_thread(cluster.identity, "one", "another key")
-    heard = await refused(two, other.dial, hello("one"), "message")
-    assert heard[-1][:2] == ["refused", "stranger"]
+    received = await refused(two, other.dial, hello("one"), "message")
+    assert received[-1][:2] == ["refused", "stranger"]
 
 
 async def test_a_stranger_is_logged_once_and_backs_off(
@@ -142,24 +142,24 @@ async def test_a_stranger_is_logged_once_and_backs_off(
             pauses += one.retry()
     assert max(pauses) >= 1
     refusals = [record for record in caplog.records if "stranger" in record.getMessage()]
-    assert len(refusals) == 2  # one on each side
+    assert len(refusals) == 2  # Each side logs once.
     assert not one.transport.connected("two")
 
 
-async def test_who_is_refused_and_dialled_again_and_again_is_logged_once(
+async def test_a_repeatedly_refused_peer_is_logged_once(
     cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As a board with a new card: it takes the member, which dials it, and the member refuses it either way."""
+    """A node with a new card trusts the member, but the member refuses connections in both directions."""
     new, member = await cluster.node("new"), await cluster.node("member")
     new.admit(member)
     with caplog.at_level(logging.INFO, "shoal.transport"):
         new.dial(member)
         member.dial(new)
         await until(lambda: (new.retry(), member.retry(), min(len(new.seen), len(member.seen)) > 20)[2])
-    assert len(caplog.records) == 2  # one on each side
+    assert len(caplog.records) == 2  # Each side logs once.
 
 
-async def test_a_removed_node_is_cut_off(cluster: PeerNetwork) -> None:
+async def test_a_removed_node_is_disconnected(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     two.members.clear()
     two.transport.recheck()
@@ -169,7 +169,7 @@ async def test_a_removed_node_is_cut_off(cluster: PeerNetwork) -> None:
     assert two.received == []
 
 
-async def test_who_is_not_trusted_any_more_is_not_dialled_through(cluster: PeerNetwork) -> None:
+async def test_an_outgoing_connection_closes_when_the_peer_is_no_longer_trusted(cluster: PeerNetwork) -> None:
     one, _ = await cluster.pair()
     one.members.clear()
     one.transport.recheck()
@@ -191,7 +191,7 @@ async def test_another_cluster_cannot_connect(
 
 
 def unverifying(directory: Path | None = None, alpn: tuple[str, ...] = ("shoal/1",)) -> ssl.SSLContext:
-    """A client that looks at no certificate, with or without one of its own."""
+    """A client context that verifies no certificate and optionally has its own."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -202,22 +202,20 @@ def unverifying(directory: Path | None = None, alpn: tuple[str, ...] = ("shoal/1
     return context
 
 
-async def test_who_has_no_certificate_hears_nothing(cluster: PeerNetwork) -> None:
+async def test_a_caller_without_a_certificate_receives_nothing(cluster: PeerNetwork) -> None:
     two, _ = await member(cluster)
     assert await refused(two, unverifying(), hello("one"), "message") == []
     assert two.seen == []
 
 
-async def test_a_self_signed_certificate_is_no_certificate(cluster: PeerNetwork, tmp_path: Path) -> None:
+async def test_a_self_signed_certificate_is_refused(cluster: PeerNetwork, tmp_path: Path) -> None:
     two, _ = await member(cluster)
     await asyncio.to_thread(forge, cluster, tmp_path / "forged", self_signed=True)
     assert await refused(two, unverifying(tmp_path / "forged"), hello("one"), "message") == []
     assert two.seen == []
 
 
-async def test_a_certificate_of_another_authority_is_no_certificate(
-    cluster: PeerNetwork, tmp_path: Path
-) -> None:
+async def test_a_certificate_of_another_authority_is_refused(cluster: PeerNetwork, tmp_path: Path) -> None:
     two, _ = await member(cluster)
     async with peer_network(tmp_path / "lagoon") as same_name:
         await asyncio.to_thread(same_name.identity, "one")
@@ -226,8 +224,8 @@ async def test_a_certificate_of_another_authority_is_no_certificate(
     assert two.seen == []
 
 
-async def test_an_expired_certificate_is_taken(cluster: PeerNetwork, tmp_path: Path) -> None:
-    """A board without a clock believes to live in 1970 or whenever; membership decides, not time."""
+async def test_an_expired_certificate_is_accepted(cluster: PeerNetwork, tmp_path: Path) -> None:
+    """A board without a clock may have any date, so membership decides and the validity period is ignored."""
     one, two = await expired(cluster, tmp_path, "one"), await expired(cluster, tmp_path, "two")
     one.admit(two)
     two.admit(one)
@@ -241,7 +239,7 @@ async def expired(cluster: PeerNetwork, tmp_path: Path, node_id: str) -> Node:
 
 
 def forge(cluster: PeerNetwork, directory: Path, *, node_id: str = "one", self_signed: bool = False) -> None:
-    """An identity whose certificate expired in 1999, by the cluster's authority or by itself."""
+    """Writes an identity whose certificate expired in 1999, signed by the cluster's authority or by itself."""
     key = Ed25519PrivateKey.generate()
     authority = load_pem_private_key(cluster.authority.key, None)
     issuer = x509.load_pem_x509_certificate(cluster.authority.certificate)
@@ -267,12 +265,12 @@ def forge(cluster: PeerNetwork, directory: Path, *, node_id: str = "one", self_s
 
 
 @pytest.mark.parametrize("alpn", [(), ("h2",), ("shoal/2",)])
-async def test_another_protocol_is_not_spoken(cluster: PeerNetwork, alpn: tuple[str, ...]) -> None:
+async def test_another_protocol_is_refused(cluster: PeerNetwork, alpn: tuple[str, ...]) -> None:
     two, _ = await member(cluster)
     assert await refused(two, unverifying(cluster.directory / "one", alpn), hello("one"), "message") == []
 
 
-async def test_tls_older_than_1_3_is_not_spoken(cluster: PeerNetwork) -> None:
+async def test_tls_older_than_1_3_is_refused(cluster: PeerNetwork) -> None:
     two, _ = await member(cluster)
     context = unverifying(cluster.directory / "one")
     context.maximum_version = ssl.TLSVersion.TLSv1_2
@@ -298,9 +296,9 @@ async def test_a_bad_frame_ends_the_connection(cluster: PeerNetwork, frame: byte
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     caller.writer.write(frame)
-    caller.say(hello("one"))
-    caller.say("message")
-    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
+    caller.send(hello("one"))
+    caller.send("message")
+    assert {message[0] for message in await caller.read_until_closed()} <= {"hello"}
     assert two.received == []
 
 
@@ -308,38 +306,38 @@ async def test_a_bad_frame_ends_the_connection(cluster: PeerNetwork, frame: byte
 async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: PeerNetwork, frame: bytes) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
-    caller.say(hello("one"))
-    caller.say("before")
+    caller.send(hello("one"))
+    caller.send("before")
     await until(lambda: two.received)
     caller.writer.write(frame)
-    caller.say("behind")
-    await caller.is_connected_from()
+    caller.send("behind")
+    await caller.read_until_closed()
     assert two.received == [("one", "before")]
 
 
 async def test_before_the_hello_a_frame_has_64_kib_at_most(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     fits = encode(ControlMessage(["hello", bytes(HELLO_BYTES_MAX)]))
-    assert fits[4] == 3  # small by LZ4, so it is what it would become that counts
+    assert fits[4] == 3  # The frame is compressed, so the limit applies to its decompressed size.
     caller = await Caller.call(two, identity.dial)
     caller.writer.write(fits)
-    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
+    assert {message[0] for message in await caller.read_until_closed()} <= {"hello"}
     caller = await Caller.call(two, identity.dial)
     caller.writer.write((HELLO_BYTES_MAX + 1).to_bytes(4, "big") + b"\x00")
-    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
+    assert {message[0] for message in await caller.read_until_closed()} <= {"hello"}
 
 
-async def test_a_frame_that_is_cut_short_is_nothing(cluster: PeerNetwork) -> None:
+async def test_a_truncated_frame_is_not_delivered(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
-    caller.say(hello("one"))
+    caller.send(hello("one"))
     caller.writer.write(encode("message")[:-1])
     caller.writer.close()
     await until(lambda: two.seen and not two.transport._links)
     assert two.received == []
 
 
-async def test_a_recorded_connection_played_again_says_nothing(cluster: PeerNetwork) -> None:
+async def test_a_replayed_connection_delivers_no_message(cluster: PeerNetwork) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
     one.admit(two)
     two.admit(one)
@@ -348,12 +346,12 @@ async def test_a_recorded_connection_played_again_says_nothing(cluster: PeerNetw
 
     async def record(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         there, back = await asyncio.open_connection(host, int(port))
-        answers = asyncio.ensure_future(copy(there, writer, []))
+        responses = asyncio.ensure_future(copy(there, writer, []))
         taken: list[bytes] = []
         await copy(reader, back, taken)
         recorded.append(b"".join(taken))
         back.close()
-        await answers
+        await responses
         writer.close()
 
     async with tcp_server(record) as listening:
@@ -384,16 +382,16 @@ async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, taken
         pass
 
 
-async def test_who_never_says_hello_is_dropped(cluster: PeerNetwork) -> None:
+async def test_a_caller_that_sends_no_hello_is_dropped(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     await until(lambda: two.transport._links)
     await two.tick(6)
-    assert {word[0] for word in await caller.is_connected_from()} <= {"hello"}
+    assert {message[0] for message in await caller.read_until_closed()} <= {"hello"}
     await until(lambda: not two.transport._links)
 
 
-async def test_who_never_begins_tls_is_dropped(cluster: PeerNetwork) -> None:
+async def test_a_caller_that_never_starts_tls_is_dropped(cluster: PeerNetwork) -> None:
     two = await cluster.node("two", handshake_timeout_s=0.01)
     host, port = two.address.split(":")
     reader, writer = await asyncio.open_connection(host, int(port))
@@ -402,7 +400,7 @@ async def test_who_never_begins_tls_is_dropped(cluster: PeerNetwork) -> None:
     assert not two.transport._acceptor._unproven
 
 
-async def test_a_node_that_never_answers_holds_up_nothing(cluster: PeerNetwork) -> None:
+async def test_dialling_a_node_that_never_responds_times_out(cluster: PeerNetwork) -> None:
     one = await cluster.node("one", handshake_timeout_s=0.01)
     gone = asyncio.Event()
 
@@ -412,7 +410,7 @@ async def test_a_node_that_never_answers_holds_up_nothing(cluster: PeerNetwork) 
 
     async with tcp_server(silent) as port:
         one.transport.dial({"two": (f"127.0.0.1:{port}",)})
-        await until(lambda: len(one.sleeps.waiting) == 3)  # both tries are over
+        await until(lambda: len(one.sleeps.waiting) == 3)  # Both attempts have timed out.
         gone.set()
 
 
@@ -431,7 +429,7 @@ async def test_noise_instead_of_tls_is_dropped(cluster: PeerNetwork) -> None:
     assert two.seen == []
 
 
-async def test_a_crowd_at_the_door_is_bounded_and_a_member_gets_in_later(
+async def test_unauthenticated_connections_are_limited_and_a_member_connects_later(
     cluster: PeerNetwork, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(acceptor, "UNPROVEN_PER_SECOND_MAX", 1000)
@@ -450,11 +448,13 @@ async def test_a_crowd_at_the_door_is_bounded_and_a_member_gets_in_later(
     await one.until_connected("two")
 
 
-async def test_of_one_host_so_many_a_second_who_are_trusted_not_counted(cluster: PeerNetwork) -> None:
+async def test_connections_per_host_and_second_are_limited_except_for_trusted_peers(
+    cluster: PeerNetwork,
+) -> None:
     two, identity = await member(cluster)
     for _ in range(30):
         caller = await Caller.call(two, identity.dial)
-        caller.say(hello("one"))
+        caller.send(hello("one"))
         await until(lambda: any(link.ready for link in two.transport._links))
         caller.writer.close()
         await until(lambda: not two.transport._links)
@@ -472,10 +472,10 @@ async def test_of_one_host_so_many_a_second_who_are_trusted_not_counted(cluster:
     caller.writer.close()
 
 
-async def test_a_caller_that_does_not_end_its_side_holds_up_no_board_that_closes(
+async def test_a_caller_that_keeps_its_side_open_does_not_block_shutdown(
     cluster: PeerNetwork,
 ) -> None:
-    """Asyncio closes a connection a second time when its handshake is given up, and then it cannot be aborted."""
+    """When a handshake is abandoned, asyncio closes the connection twice, after which it cannot be aborted."""
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     await until(lambda: two.transport._links)

@@ -1,4 +1,4 @@
-"""What is restored is what was backed up, whatever happened before, between and during the backups."""
+"""A restore yields exactly what was backed up, whatever happened before, between and during the backups."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.nodes import events, everything, opened, small, submit
 
 
-async def test_a_restored_board_has_everything_and_goes_on(tmp_path):
+async def test_a_restored_node_has_all_data_and_accepts_appends(tmp_path):
     async with opened(small(tmp_path / "old")) as node:
         await fill(node)
         whole = await back_up(node, tmp_path / "whole")
@@ -19,7 +19,7 @@ async def test_a_restored_board_has_everything_and_goes_on(tmp_path):
         assert appended.position == 21
 
 
-async def test_increments_have_what_was_deleted_acked_changed_dropped_and_made(tmp_path):
+async def test_increments_include_deletes_acknowledgements_and_created_and_dropped_stores(tmp_path):
     async with opened(small(tmp_path / "old")) as node:
         await fill(node)
         chain = [await back_up(node, tmp_path / "0")]
@@ -27,8 +27,8 @@ async def test_increments_have_what_was_deleted_acked_changed_dropped_and_made(t
         await main.streams.append("a", ANY_VERSION, events(3))
         await main.streams.delete("d")
         await main.snapshots.delete("a")
-        life = main._context.memory.subscriptions["mail"].life
-        await submit(main, Settle("main", "mail", life, 9, [], []))
+        generation = main._context.memory.subscriptions["mail"].life
+        await submit(main, Settle("main", "mail", generation, 9, [], []))
         chain.append(await back_up(node, tmp_path / "1", chain[-1]))
         await node.drop_store("second")
         await node.create_store("second")

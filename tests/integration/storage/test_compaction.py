@@ -1,4 +1,4 @@
-"""Files of the first release cannot give room back: they are copied to others while the board goes on."""
+"""Databases of the first release cannot shrink, so they are copied to new files while the node keeps running."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def _quick_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def as_the_first_release_made_them(directory: Path) -> None:
-    """Its files cannot give pages back; the store `own` was made later."""
+    """Turns off auto-vacuum, as in the first release. The store `own` keeps it, like a store created later."""
     for path in (path for path in directory.rglob("*.db") if "own-" not in path.name):
         connection = apsw.Connection(str(path))
         for sql in ("journal_mode=DELETE", "auto_vacuum=NONE"):
@@ -47,13 +47,13 @@ def as_the_first_release_made_them(directory: Path) -> None:
 
 
 def with_own_directory(tmp_path: Path) -> Config:
-    """The store `own` lies elsewhere."""
+    """A configuration in which the store `own` has a separate directory."""
     return small(tmp_path / "data", "main", StoreConfig("own", data_dir=tmp_path / "own"))
 
 
 @asynccontextmanager
 async def filled(config: Config) -> AsyncIterator[Node]:
-    """A board with old files, of which most is about to be deleted."""
+    """A node with databases in the old format, most of whose events are about to be deleted."""
     async with opened(config) as node:
         for name in ("main", "own"):
             await node.store(name).streams.append("kept", ANY_VERSION, events(5, tags=["t"]))
@@ -64,12 +64,12 @@ async def filled(config: Config) -> AsyncIterator[Node]:
 
 
 def files_in(directory: Path) -> dict[str, int]:
-    """Databases below a directory, with their sizes."""
+    """The databases below a directory, with their sizes."""
     return {str(path.relative_to(directory)): path.stat().st_size for path in directory.rglob("*.db")}
 
 
 async def until(node: Node, condition: Callable[[], bool]) -> None:
-    """Wait while the board works."""
+    """Waits for a condition and checks that the node does not fail meanwhile."""
     async with asyncio.timeout(30):
         while not await asyncio.to_thread(condition):
             await asyncio.sleep(0.01)
@@ -106,11 +106,11 @@ async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path
     async with opened(config) as again:
         assert await everything(again) == live
         kinds = {each.connection.pragma("auto_vacuum") for each in again._engine.databases()}
-        assert kinds == {2}  # incremental: free pages stay until they are asked for
+        assert kinds == {2}  # Incremental auto-vacuum releases free pages only on request.
 
 
-async def test_deletes_commit_early_only_if_that_gives_room_back(tmp_path: Path) -> None:
-    """Each commit writes to the flash, and a little that is free in an old file stays there."""
+async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path) -> None:
+    """Each commit writes to the flash, and a small amount of free space in an old file cannot be released."""
     async with filled(with_own_directory(tmp_path)) as node:
         streams, database = node.store("main").streams, node._engine.stores["main"].db
         await streams.append("some", ANY_VERSION, events(700, size=PAD))
@@ -123,8 +123,10 @@ async def test_deletes_commit_early_only_if_that_gives_room_back(tmp_path: Path)
         await until(node, lambda: not database.path.exists())
 
 
-async def test_a_store_made_meanwhile_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What was copied lacks it, and is thrown away."""
+async def test_a_store_created_during_compaction_is_not_lost(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The copy lacks the new store and is discarded."""
     config = with_own_directory(tmp_path)
     made = asyncio.Event()
     async with filled(config) as node:
@@ -149,10 +151,10 @@ async def test_a_store_made_meanwhile_is_not_lost(tmp_path: Path, monkeypatch: p
         assert await everything(again) == live
 
 
-async def test_a_store_dropped_meanwhile_ends_only_the_copy(
+async def test_dropping_a_store_during_compaction_cancels_only_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Its file is gone before it is copied."""
+    """The store's file is removed before it can be copied."""
     caplog.set_level("INFO")
     config = with_own_directory(tmp_path)
     async with filled(config) as node:
@@ -181,7 +183,7 @@ async def test_a_store_dropped_meanwhile_ends_only_the_copy(
 @pytest.mark.parametrize(
     "why", ["the disk has no room", "appends need the room", "the write load is too high", "it closes"]
 )
-async def test_a_copy_that_cannot_be_made_leaves_all_as_it_was(
+async def test_a_failed_copy_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, why: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO")
@@ -208,19 +210,19 @@ async def test_a_copy_that_cannot_be_made_leaves_all_as_it_was(
         assert await everything(again) == live
 
 
-async def test_a_start_removes_a_copy_that_was_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would keep its room for ever, and the databases may need that to open."""
+async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the copy would permanently use space that the databases may need to open."""
     config = with_own_directory(tmp_path)
     copied = asyncio.Event()
     async with filled(config) as node:
         loop, make = asyncio.get_running_loop(), Copy.make
 
-        def make_and_tell(copy: Copy) -> None:
+        def make_and_signal(copy: Copy) -> None:
             make(copy)
             loop.call_soon_threadsafe(copied.set)
             raise CopyStopped("power is cut")
 
-        monkeypatch.setattr(Copy, "make", make_and_tell)
+        monkeypatch.setattr(Copy, "make", make_and_signal)
         monkeypatch.setattr(Copy, "close", lambda copy: copy._copied.close())
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
@@ -230,11 +232,11 @@ async def test_a_start_removes_a_copy_that_was_cut(tmp_path: Path, monkeypatch: 
     assert "data/db/g2/catalog.db" in await asyncio.to_thread(files_in, tmp_path)
     open_databases = recovery.open_databases
 
-    def open_with_room(*arguments: Any, **options: Any) -> Engine:
+    def open_with_space(*arguments: Any, **options: Any) -> Engine:
         assert not any((config.data_dir / "db" / "g2").iterdir())
         return open_databases(*arguments, **options)
 
-    monkeypatch.setattr(recovery, "open_databases", open_with_room)
+    monkeypatch.setattr(recovery, "open_databases", open_with_space)
     async with opened(config) as again:
         assert sorted(await asyncio.to_thread(files_in, tmp_path)) == [
             "data/db/g1/catalog.db", "data/db/g1/main-4.db", "own/db/own-5.db",
@@ -245,7 +247,7 @@ async def test_a_start_removes_a_copy_that_was_cut(tmp_path: Path, monkeypatch: 
 async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Until they are gone, a start puts the copy in their place once more, and applies what the journal has since."""
+    """While the old files exist, startup installs the copy again and applies the newer journal entries."""
     remove_old, cut = Copy.remove_old, asyncio.Event()
     live: dict[str, Any] = {}
     async with filled(with_own_directory(tmp_path / "board")) as node:
@@ -273,12 +275,12 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
         await node.store("main").streams.append("new", ANY_VERSION, events(1))
         await commit(node)
         await run_job(node._threads.journal, lambda: None)
-        assert node._journal.segment_count < 5  # it is shortened again
+        assert node._journal.segment_count < 5  # The journal is truncated again.
     async with opened(with_own_directory(tmp_path / "cut")) as again:
         assert await everything(again) == live
 
 
-async def test_a_disk_that_fails_at_the_very_end_leaves_the_files_in_use(
+async def test_a_disk_error_in_the_last_step_of_compaction_loses_no_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = with_own_directory(tmp_path)
@@ -299,10 +301,10 @@ async def test_a_disk_that_fails_at_the_very_end_leaves_the_files_in_use(
 
 
 @pytest.mark.parametrize("last_entries", [-1, 200])
-async def test_a_disk_that_fills_up_while_a_copy_catches_up_ends_only_the_copy(
+async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, last_entries: int
 ) -> None:
-    """Beside the writer, or where little is left to be applied, on its thread."""
+    """The copy catches up on a separate thread, or on the writer's thread if few entries remain."""
     caplog.set_level("INFO")
     config = with_own_directory(tmp_path)
 
@@ -322,10 +324,10 @@ async def test_a_disk_that_fills_up_while_a_copy_catches_up_ends_only_the_copy(
         assert await everything(again) == live
 
 
-async def test_the_databases_of_another_board_wait_until_a_copy_has_ended(
+async def test_an_import_from_another_node_waits_for_a_running_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Both would be the next generation."""
+    """The imported databases and the compacted copy would both be the next generation."""
     making, make = asyncio.Event(), Copy.make
     async with filled(with_own_directory(tmp_path)) as node:
         loop = asyncio.get_running_loop()
@@ -341,7 +343,7 @@ async def test_the_databases_of_another_board_wait_until_a_copy_has_ended(
         async with asyncio.timeout(30):
             await making.wait()
         importer = await asyncio.to_thread(node.make_importer)
-        assert importer._incoming.replaces == node._engine.directory.name  # and not that of the copy
+        assert importer._incoming.replaces == node._engine.directory.name  # It does not replace the copy.
         await asyncio.to_thread(importer.close)
         await commit(node)
-        assert (await asyncio.to_thread(node.make_importer)).cursor  # it may be asked for again
+        assert (await asyncio.to_thread(node.make_importer)).cursor  # The import can be repeated.

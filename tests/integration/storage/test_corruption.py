@@ -1,4 +1,4 @@
-"""Damaged files: a database is rebuilt where the journal holds everything, anything else is refused and named."""
+"""A damaged database is rebuilt if the journal is complete. Other damage is reported and prevents startup."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ from tests.support.fixtures.nodes import (
 
 @pytest.fixture(autouse=True)
 def blocking_is_fine(nothing_blocks_the_loop):
-    """Nodes in one thread."""
+    """Allows blocking calls, because these nodes run in one thread."""
     nothing_blocks_the_loop.deactivate()
     yield
     nothing_blocks_the_loop.activate()
 
 
 async def subscribe(store) -> None:
-    """A subscription that has settled some and parked some."""
+    """Creates a subscription with some settled and some parked events."""
     definition = Definition("all", b"{}", "beginning")
     made = await submit(store, CreateSubscription("main", "mail", definition, SubscriptionOptions(), []))
     parked = [Parked(at, "s0", "not been acknowledged", 3) for at in (1, 2)]
@@ -44,7 +44,7 @@ async def subscribe(store) -> None:
 
 
 async def filled(directory, *, drop_journal: bool = False) -> dict:
-    """A closed node's files, and what it told."""
+    """Fills a node, closes it, and returns what it contained."""
     async with opened(small(directory), inline_dependencies()) as node:
         store = node.store("main")
         for turn in range(12):
@@ -141,7 +141,7 @@ async def test_a_damaged_catalogue_is_rebuilt_from_a_whole_journal(tmp_path, dam
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
-async def test_if_the_journal_no_longer_holds_everything_the_start_is_refused(tmp_path, damage):
+async def test_a_damaged_database_with_a_truncated_journal_prevents_startup(tmp_path, damage):
     await filled(tmp_path, drop_journal=True)
     assert segments(tmp_path / "journal")[0].name != "0000000000000001.seg"
     damage(database(tmp_path))
@@ -154,8 +154,8 @@ async def test_if_the_journal_no_longer_holds_everything_the_start_is_refused(tm
         assert not list((tmp_path / "db").glob("quarantine-*"))
 
 
-async def test_a_large_file_is_checked_when_a_reader_found_it_damaged(tmp_path, monkeypatch):
-    """The reader's find ends the node and leaves word, so that the next start looks at every page."""
+async def test_a_large_file_is_checked_after_a_reader_found_damage(tmp_path, monkeypatch):
+    """The reader stops the node and leaves a marker file, so the next startup checks every page."""
     live = await filled(tmp_path)
     monkeypatch.setattr(engine, "CHECKED_BYTES", 0)
     pages_of_events(database(tmp_path))
@@ -170,7 +170,7 @@ async def test_a_large_file_is_checked_when_a_reader_found_it_damaged(tmp_path, 
         assert not (tmp_path / "db" / "g1" / recovery.SUSPECT).exists()
 
 
-async def test_damage_met_by_the_writer_ends_the_node_and_the_next_start_rebuilds(tmp_path, monkeypatch):
+async def test_damage_found_by_the_writer_stops_the_node_and_the_next_start_rebuilds(tmp_path, monkeypatch):
     live = await filled(tmp_path)
     monkeypatch.setattr(engine, "CHECKED_BYTES", 0)
     pages_of_events(database(tmp_path))
@@ -185,7 +185,7 @@ async def test_damage_met_by_the_writer_ends_the_node_and_the_next_start_rebuild
         assert found["main"]["events"][: len(live["main"]["events"])] == live["main"]["events"]
 
 
-async def test_a_damaged_journal_is_refused_and_left_alone(tmp_path):
+async def test_a_damaged_journal_is_refused_and_left_unchanged(tmp_path):
     await filled(tmp_path)
     path = segments(tmp_path / "journal")[0]
     data = bytearray(path.read_bytes())
@@ -196,8 +196,8 @@ async def test_a_damaged_journal_is_refused_and_left_alone(tmp_path):
     assert path.read_bytes() == data
 
 
-async def test_verify_finds_a_flipped_byte_anywhere_in_what_is_stored(tmp_path):
-    """Every value of every table, changed in place behind the store's back."""
+async def test_verify_finds_any_changed_value(tmp_path):
+    """Changes the values of every table directly in SQLite."""
     await filled(tmp_path)
     path = database(tmp_path)
     whole = path.read_bytes()
@@ -245,7 +245,7 @@ async def test_verify_finds_a_flipped_byte_anywhere_in_what_is_stored(tmp_path):
     assert verify(tmp_path).ok
 
 
-async def test_verify_finds_a_changed_catalogue_and_a_start_mends_it(tmp_path):
+async def test_verify_finds_a_changed_catalogue_and_startup_repairs_it(tmp_path):
     live = await filled(tmp_path)
     path = tmp_path / "db" / "g1" / "catalog.db"
     whole = path.read_bytes()
@@ -267,7 +267,7 @@ async def test_verify_finds_a_changed_catalogue_and_a_start_mends_it(tmp_path):
     path.write_bytes(whole)
     assert verify(tmp_path).ok
     connection = apsw.Connection(str(path))
-    connection.execute("DELETE FROM store")  # else its file would be a stray, and be removed
+    connection.execute("DELETE FROM store")  # Undetected, this would get the store's file removed.
     connection.close()
     async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live
@@ -275,7 +275,7 @@ async def test_verify_finds_a_changed_catalogue_and_a_start_mends_it(tmp_path):
 
 
 async def test_verify_finds_flipped_bits_of_the_file_itself(tmp_path):
-    """Whatever SQLite makes of it, verification ends, and what it calls good is what was stored."""
+    """Verification always terminates, and it accepts a file only if the stored data is unchanged."""
     live = await filled(tmp_path)
     path = database(tmp_path)
     whole = path.read_bytes()
@@ -306,8 +306,8 @@ async def test_verify_names_a_damaged_journal(tmp_path):
     assert str(path) in problem.where
 
 
-async def test_a_database_set_aside_is_made_again_or_the_start_is_refused(tmp_path):
-    """What `shoal verify` advises."""
+async def test_a_database_that_was_moved_away_is_rebuilt_or_startup_is_refused(tmp_path):
+    """`shoal verify` recommends moving a damaged database away."""
     live = await filled(tmp_path)
     (tmp_path / "db").rename(tmp_path / "db.damaged")
     async with opened(small(tmp_path), inline_dependencies()) as node:
@@ -322,7 +322,7 @@ async def test_a_database_set_aside_is_made_again_or_the_start_is_refused(tmp_pa
 
 
 async def test_a_changed_subscription_is_rebuilt_from_a_whole_journal(tmp_path):
-    """A checkpoint that is too high would lose events: it is not believed."""
+    """A checkpoint that is too high would skip events, so it must not be trusted."""
     live = await filled(tmp_path)
     assert live["main"]["parked"]
     connection = apsw.Connection(str(database(tmp_path)))
@@ -333,12 +333,12 @@ async def test_a_changed_subscription_is_rebuilt_from_a_whole_journal(tmp_path):
         assert "subscription 'mail' is not what was stored" in node.notes[0]
 
 
-async def test_verify_of_nothing_says_so(tmp_path):
+async def test_verify_reports_a_directory_without_a_store(tmp_path):
     with pytest.raises(StorageError, match="holds no store"):
         verify(tmp_path)
 
 
-async def test_a_tombstoned_streams_rows_may_be_half_removed(tmp_path, monkeypatch):
+async def test_verify_accepts_a_partly_removed_tombstoned_stream(tmp_path, monkeypatch):
     async with opened(small(tmp_path), inline_dependencies()) as node:
         store = node.store("main")
         await store.streams.append("gone", NO_STREAM, events(30))

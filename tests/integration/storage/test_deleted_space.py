@@ -1,4 +1,4 @@
-"""What deleted events took on the disk comes back: for later events at once, for everybody else in small steps."""
+"""The space of deleted events is reusable immediately and is returned to the file system in small steps."""
 
 from __future__ import annotations
 
@@ -35,26 +35,26 @@ def _quick_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def fill(node: Node, stream: str = "gone", count: int = 2_000) -> None:
-    """Some megabytes."""
+    """Appends and commits events, about two megabytes by default."""
     await node.store("main").streams.append(stream, ANY_VERSION, events(count // 2, size=PAD))
     await node.store("main").streams.append(stream, ANY_VERSION, events(count - count // 2, size=PAD))
     await commit(node)
 
 
 def database_of(node: Node) -> Database:
-    """The file of the store `main`."""
+    """The database of the store `main`."""
     return node._engine.stores["main"].db
 
 
 async def until(node: Node, condition: Callable[[], bool]) -> None:
-    """Wait while the writer works, which nobody asks to commit."""
+    """Waits for a condition without asking the writer to commit."""
     async with asyncio.timeout(20):
         while not await asyncio.to_thread(condition):
             await asyncio.sleep(0.01)
             assert not node.failed.done()
 
 
-async def test_a_file_gets_shorter_after_a_delete_for_ever_without_further_writes(tmp_path: Path) -> None:
+async def test_a_file_shrinks_after_a_hard_delete_without_further_writes(tmp_path: Path) -> None:
     async with opened(small(tmp_path)) as node:
         await fill(node, "kept", 20)
         await fill(node)
@@ -70,7 +70,7 @@ async def test_a_file_gets_shorter_after_a_delete_for_ever_without_further_write
         assert (await node.verify()).problems == []
 
 
-async def test_removal_pauses_for_appends_but_keeps_up_with_many(
+async def test_removal_pauses_for_appends_but_keeps_up_with_heavy_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writer, "BUSY_FACTOR", 3_600_000)
@@ -88,8 +88,8 @@ async def test_removal_pauses_for_appends_but_keeps_up_with_many(
         await until(node, lambda: not store.reclaiming)
 
 
-async def test_many_small_streams_make_room_too(tmp_path: Path) -> None:
-    """Their rows go with the delete itself."""
+async def test_deleting_many_small_streams_frees_space_too(tmp_path: Path) -> None:
+    """The delete itself removes the rows of a small stream."""
     async with opened(small(tmp_path)) as node:
         streams = [f"s{n}" for n in range(40)]
         for stream in streams:
@@ -102,7 +102,7 @@ async def test_many_small_streams_make_room_too(tmp_path: Path) -> None:
         await until(node, lambda: path.stat().st_size < before // 4)
 
 
-async def test_a_start_goes_on_where_a_killed_board_was(
+async def test_vacuum_resumes_after_a_node_was_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writer, "STEP_PAUSE_S", 3_600)
@@ -117,8 +117,8 @@ async def test_a_start_goes_on_where_a_killed_board_was(
         await until(node, lambda: path.stat().st_size < 400 * PAD)
 
 
-async def test_each_commit_gives_back_only_a_little(tmp_path: Path) -> None:
-    """The writer's thread is free again after some milliseconds."""
+async def test_each_commit_releases_a_limited_number_of_pages(tmp_path: Path) -> None:
+    """The limit keeps the writer's thread from being busy for more than a few milliseconds."""
     async with opened(small(tmp_path)) as node:
         await fill(node)
         connection = database_of(node).connection
@@ -133,11 +133,11 @@ async def test_each_commit_gives_back_only_a_little(tmp_path: Path) -> None:
         database_of(node).release_free_pages = watched  # type: ignore[method-assign]
         await node.store("main").streams.delete("gone", hard=True)
         await until(node, lambda: sum(sizes) > 400)
-        assert max(sizes) <= 260  # and with them pages that say where others are
+        assert max(sizes) <= 260  # This includes SQLite's pointer map pages.
 
 
-async def test_a_file_keeps_a_few_free_pages_for_the_events_to_come(tmp_path: Path) -> None:
-    """Giving back a page and taking it again would write to the flash twice."""
+async def test_a_file_keeps_a_few_free_pages_for_future_events(tmp_path: Path) -> None:
+    """Releasing a page and allocating it again would write to the flash twice."""
     async with opened(small(tmp_path)) as node:
         await fill(node, "kept")
         await fill(node, "gone", 200)
@@ -149,7 +149,7 @@ async def test_a_file_keeps_a_few_free_pages_for_the_events_to_come(tmp_path: Pa
         assert database_of(node).connection.pragma("page_count") == pages
 
 
-async def test_logs_of_sqlite_are_emptied_once_all_is_quiet(
+async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writer, "QUIET_S", 0.05)
@@ -159,13 +159,13 @@ async def test_logs_of_sqlite_are_emptied_once_all_is_quiet(
         assert len(await node.store("main").streams.read("gone", count=5_000)) == 4_000
 
 
-async def test_a_full_disk_takes_events_again_once_others_were_deleted(tmp_path: Path) -> None:
-    """The disk has room for the reserve and no more; what is free in the databases counts for the rest."""
+async def test_a_full_disk_accepts_appends_again_after_a_delete(tmp_path: Path) -> None:
+    """The disk has space only for the reserve. Free pages in the databases count as the remaining space."""
     files = FailingFiles()
     async with opened(
         small(tmp_path, reserve_bytes=4 * SEGMENT), Dependencies(clock=FakeClock(), files=files)
     ) as node:
-        database_of(node).release_free_pages = lambda: None  # type: ignore[method-assign] # as in a file of the first release
+        database_of(node).release_free_pages = lambda: None  # type: ignore[method-assign] # as in the first release
         store = node.store("main")
         await fill(node)
         await asyncio.to_thread(node._reserve.release)

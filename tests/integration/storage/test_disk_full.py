@@ -1,4 +1,4 @@
-"""A full disk: appends are refused, reads and deletes go on, and all is well again once there is room."""
+"""On a full disk, appends are refused while reads and deletes work. Appends resume when space is free again."""
 
 from __future__ import annotations
 
@@ -30,12 +30,12 @@ from tests.support.fixtures.nodes import (
 )
 
 
-def means(files: FailingFiles) -> Dependencies:
+def dependencies(files: FailingFiles) -> Dependencies:
     return Dependencies(clock=FakeClock(), files=files)
 
 
 async def append_until_full(store) -> int:
-    """Appends of 4 KB until one is refused; returns how many went in."""
+    """Appends events of 4 KB until one is refused, and returns how many were stored."""
     for number in range(10_000):
         try:
             await store.streams.append("s", ANY_VERSION, events(1, size=4_000))
@@ -46,9 +46,9 @@ async def append_until_full(store) -> int:
     raise AssertionError("the disk never filled up")
 
 
-async def test_appends_are_refused_reads_go_on_and_recovery_needs_nobody(tmp_path):
+async def test_appends_are_refused_reads_work_and_recovery_is_automatic(tmp_path):
     files = FailingFiles()
-    async with opened(small(tmp_path), means(files)) as node:
+    async with opened(small(tmp_path), dependencies(files)) as node:
         store = node.store("main")
         files.free = 0
         stored = await append_until_full(store)
@@ -65,8 +65,8 @@ async def test_appends_are_refused_reads_go_on_and_recovery_needs_nobody(tmp_pat
         assert len(await node.store("main").streams.read("s", count=1_000)) == stored + 1
 
 
-async def test_a_delete_gets_the_reserve_even_if_nothing_at_all_is_free(tmp_path):
-    """The journal needs another segment for the delete; the reserve's blocks make room for it."""
+async def test_a_delete_uses_the_reserve_when_no_space_is_free(tmp_path):
+    """The delete needs a new journal segment, and releasing the reserve frees the space for it."""
 
     class Bounded(FailingFiles):
         def allocate(self, fd, size):
@@ -76,7 +76,7 @@ async def test_a_delete_gets_the_reserve_even_if_nothing_at_all_is_free(tmp_path
             self._files.allocate(fd, size)
 
     files = Bounded()
-    async with opened(small(tmp_path, reserve_bytes=4 * SEGMENT), means(files)) as node:
+    async with opened(small(tmp_path, reserve_bytes=4 * SEGMENT), dependencies(files)) as node:
         store = node.store("main")
         assert await hold_reserve(node)
         spare = tmp_path / "journal" / "spare"
@@ -84,7 +84,7 @@ async def test_a_delete_gets_the_reserve_even_if_nothing_at_all_is_free(tmp_path
         stored = await append_until_full(store)
         if spare.exists():
             spare.unlink()
-        for _ in range(20):  # until the last of the current segment is used up by deletes
+        for _ in range(20):  # Use up the rest of the current segment with deletes.
             await asyncio.gather(*(store.streams.delete(f"gone-{n}" * 20) for n in range(100)))
             if not (tmp_path / "reserve").exists():
                 break
@@ -103,17 +103,16 @@ async def test_a_delete_gets_the_reserve_even_if_nothing_at_all_is_free(tmp_path
         assert await node.store("main").streams.list_streams() == ["t"]
 
 
-async def test_what_a_removal_takes_from_subscriptions_is_recorded_on_a_full_disk(tmp_path):
+async def test_events_removed_from_under_a_subscription_are_recorded_on_a_full_disk(tmp_path):
     files = FailingFiles()
-    async with opened(small(tmp_path), means(files)) as node:
+    async with opened(small(tmp_path), dependencies(files)) as node:
         store = node.store("main")
         await store.subscriptions.create("stream", "s", "mail")
         files.free = 0
         stored = await append_until_full(store)
         await store.streams.scavenge("s", keep_versions=1, require_snapshot=False, force=True)
-        with pytest.raises(
-            InvalidRequest, match="only the store writes"
-        ):  # also while that stream is in memory
+        # This holds even while that stream is in memory.
+        with pytest.raises(InvalidRequest, match="only the store writes"):
             await store.streams.append("$retention", ANY_VERSION, events(1))
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
@@ -124,7 +123,7 @@ async def test_what_a_removal_takes_from_subscriptions_is_recorded_on_a_full_dis
 
 async def test_alarms_can_save_their_state_on_a_full_disk(tmp_path):
     files, content = FailingFiles(), b'"%s"' % (b"x" * 9_000)
-    async with opened(small(tmp_path), means(files)) as node:
+    async with opened(small(tmp_path), dependencies(files)) as node:
         document = node.store("main").private_document("test")
         await document.load()
         files.free = 0
@@ -134,9 +133,9 @@ async def test_alarms_can_save_their_state_on_a_full_disk(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["write", "sync_data"])
-async def test_a_failed_write_or_sync_ends_the_node_and_is_never_retried(tmp_path, name):
+async def test_a_failed_write_or_sync_stops_the_node_and_is_never_retried(tmp_path, name):
     files = FailingFiles(code=errno.EIO, only=name)
-    node = await Node.open(small(tmp_path), means=means(files))
+    node = await Node.open(small(tmp_path), means=dependencies(files))
     store = node.store("main")
     await store.streams.append("s", NO_STREAM, events(1))
     files.at = len(files.calls) + 1
@@ -154,7 +153,7 @@ async def test_a_failed_write_or_sync_ends_the_node_and_is_never_retried(tmp_pat
 
 async def test_closing_while_the_disk_fails_does_not_hang(tmp_path):
     files = FailingFiles(code=errno.EIO, only="sync_data")
-    node = await Node.open(small(tmp_path), means=means(files))
+    node = await Node.open(small(tmp_path), means=dependencies(files))
     files.at = len(files.calls) + 1
     waiting = asyncio.ensure_future(node.store("main").streams.append("s", NO_STREAM, events(1)))
     await asyncio.sleep(0)
@@ -165,11 +164,11 @@ async def test_closing_while_the_disk_fails_does_not_hang(tmp_path):
     assert node.failed.done()
 
 
-# ------------------------------------------------------------------------------- SQLite's side of it
+# ------------------------------------------------------------------------------- a full disk under SQLite
 
 
 class FullVFS(apsw.VFS):
-    """SQLite's files on a disk without room while `full`; `allowed` writes pass first."""
+    """A SQLite VFS that behaves like a full disk while `full` is set."""
 
     def __init__(self) -> None:
         self.full = False
@@ -181,7 +180,7 @@ class FullVFS(apsw.VFS):
 
 
 class FullFile(apsw.VFSFile):
-    """Fails only where commits are written: what SQLite does at its close it does not report."""
+    """Fails only writes to the write-ahead log, because SQLite does not report errors while it closes a file."""
 
     def __init__(self, vfs, name, flags):
         self._vfs = vfs
@@ -201,8 +200,8 @@ def full():
     vfs.unregister()
 
 
-async def test_a_commit_without_room_is_rolled_back_and_made_again_from_the_journal(tmp_path, full):
-    """Nothing acknowledged is lost though SQLite dropped the transaction, and `applied_index` does not run ahead."""
+async def test_a_commit_on_a_full_disk_is_rolled_back_and_replayed_from_the_journal(tmp_path, full):
+    """SQLite drops the transaction, but no acknowledged event is lost and `applied_index` does not run ahead."""
     files = FailingFiles()
     config = small(tmp_path, reserve_bytes=SEGMENT)
     async with opened(config, Dependencies(clock=FakeClock(), files=files, vfs=full.name)) as node:
@@ -220,7 +219,7 @@ async def test_a_commit_without_room_is_rolled_back_and_made_again_from_the_jour
         full.full = True
         await commit(node)
         assert not node.failed.done()
-        assert not full.full  # the reserve was given up
+        assert not full.full  # The reserve was released.
         assert node._engine.catalog.applied_index > committed
         with pytest.raises(DiskFull):
             await store.streams.append("c", NO_STREAM, events(1))
@@ -254,12 +253,12 @@ def _also_first(first, second):
     return both
 
 
-async def test_nothing_is_appended_while_the_reserve_cannot_be_held(tmp_path, caplog):
-    """Else SQLite could meet the full disk, and nothing would be left to give it."""
+async def test_nothing_is_appended_while_the_reserve_cannot_be_allocated(tmp_path, caplog):
+    """Otherwise SQLite could run out of space with no reserve left to release."""
     files = FailingFiles()
     files.free = 5 * SEGMENT
     caplog.set_level("INFO")
-    async with opened(small(tmp_path, reserve_bytes=4 * SEGMENT), means(files)) as node:
+    async with opened(small(tmp_path, reserve_bytes=4 * SEGMENT), dependencies(files)) as node:
         store = node.store("main")
         await hold_reserve(node)
         await settle(node)
@@ -279,17 +278,17 @@ async def test_nothing_is_appended_while_the_reserve_cannot_be_held(tmp_path, ca
     ]
 
 
-async def test_a_start_without_room_says_so_in_a_line(tmp_path):
+async def test_startup_on_a_full_disk_fails_with_a_clear_message(tmp_path):
     class Full(FailingFiles):
         def allocate(self, fd, size):
             raise OSError(errno.ENOSPC, "no room")
 
     with pytest.raises(DiskFull, match="too few to start; free some space, then start again"):
-        async with opened(small(tmp_path), means(Full())):
+        async with opened(small(tmp_path), dependencies(Full())):
             pass
 
 
-async def test_if_even_the_reserve_is_not_enough_the_node_ends_and_nothing_is_lost(tmp_path, full):
+async def test_if_the_reserve_is_not_enough_the_node_stops_and_nothing_is_lost(tmp_path, full):
     node = await Node.open(small(tmp_path), means=Dependencies(clock=FakeClock(), vfs=full.name))
     store = node.store("main")
     await store.streams.append("a", NO_STREAM, events(3))
@@ -303,18 +302,18 @@ async def test_if_even_the_reserve_is_not_enough_the_node_ends_and_nothing_is_lo
         assert await again.store("main").streams.get_version("a") == 2
 
 
-async def test_a_first_start_ends_where_the_disk_fills_up_before_the_group_has_begun(tmp_path, monkeypatch):
-    def no_room(_engine, level):
+async def test_a_first_start_fails_if_the_disk_fills_up_during_bootstrap(tmp_path, monkeypatch):
+    def no_space(_engine, level):
         if level > 1:
             raise apsw.FullError("no room")
 
-    monkeypatch.setattr(Engine, "raise_file_level", no_room)
+    monkeypatch.setattr(Engine, "raise_file_level", no_space)
     with pytest.raises(DiskFull, match="free some space"):
         async with asyncio.timeout(10), opened(small(tmp_path)):
             pass
 
 
-async def test_a_confirmation_that_meets_a_full_disk_changes_nothing_and_may_be_repeated(
+async def test_confirming_a_level_on_a_full_disk_changes_nothing_and_can_be_retried(
     tmp_path, full, monkeypatch
 ):
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
@@ -335,8 +334,8 @@ async def test_a_confirmation_that_meets_a_full_disk_changes_nothing_and_may_be_
         assert (await node.verify()).problems == []
 
 
-async def test_a_store_made_since_the_last_commit_survives_the_rollback(tmp_path, full):
-    """Its file is opened anew; reads on the writer's connection must find the new one."""
+async def test_a_store_created_since_the_last_commit_survives_the_rollback(tmp_path, full):
+    """The store's file is reopened, and reads on the writer's connection must use the new connection."""
     async with opened(small(tmp_path), Dependencies(clock=FakeClock(), vfs=full.name)) as node:
         await commit(node)
         other = await node.create_store("other")
@@ -350,8 +349,8 @@ async def test_a_store_made_since_the_last_commit_survives_the_rollback(tmp_path
         assert len(await other.streams.read("s")) == 2
 
 
-async def test_a_store_dropped_and_made_again_since_the_last_commit_survives_the_rollback(tmp_path):
-    """The older file is in use again, until the replay has dropped it once more."""
+async def test_a_store_dropped_and_recreated_since_the_last_commit_survives_the_rollback(tmp_path):
+    """The rollback brings back the older file until the replay drops it again."""
     async with opened(small(tmp_path, commit_rows=2)) as node:
         old = await node.create_store("other")
         await old.streams.append("old", NO_STREAM, events(5))
@@ -383,7 +382,7 @@ async def test_a_store_dropped_and_made_again_since_the_last_commit_survives_the
         assert await again.store("other").streams.list_streams() == ["new"]
 
 
-async def test_closing_on_a_full_disk_closes(tmp_path, full):
+async def test_a_node_closes_on_a_full_disk_without_losing_events(tmp_path, full):
     node = await Node.open(small(tmp_path), means=Dependencies(clock=FakeClock(), vfs=full.name))
     await node.store("main").streams.append("a", NO_STREAM, events(3))
     full.full = True
@@ -398,7 +397,7 @@ async def test_closing_on_a_full_disk_closes(tmp_path, full):
 
 @pytest.fixture
 def tiny_disk(tmp_path):
-    """A tmpfs of 3 MiB, where mounting is allowed; else a fake of one, so that the test always runs."""
+    """A tmpfs of 3 MiB if mounting is allowed. Otherwise a plain directory, and the test simulates the full disk."""
     target = tmp_path / "disk"
     target.mkdir()
     libc = ctypes.CDLL(None, use_errno=True)
@@ -408,12 +407,12 @@ def tiny_disk(tmp_path):
         libc.umount2(str(target).encode(), 2)
 
 
-async def test_a_disk_that_others_fill_up(tiny_disk):
-    """Filled to the last block by somebody else: refused, not lost; freed again: goes on by itself."""
+async def test_a_disk_filled_by_another_process_loses_nothing(tiny_disk):
+    """Appends are refused while the disk is full, and resume when space is freed."""
     directory, mounted = tiny_disk
     files = FailingFiles()
     config = small(directory / "data", reserve_bytes=4 * SEGMENT)
-    async with opened(config, means(files)) as node:
+    async with opened(config, dependencies(files)) as node:
         store = node.store("main")
         await store.streams.append("before", NO_STREAM, events(3))
         await asyncio.to_thread(_fill, directory, files, mounted)
@@ -447,15 +446,15 @@ def _fill(directory, files, mounted):
 
 
 async def test_a_node_starts_on_a_full_disk(tiny_disk):
-    """With the reserve's room; reads work, appends are refused."""
+    """Startup uses the space of the reserve, and the stored events can be read."""
     directory, mounted = tiny_disk
     files = FailingFiles()
     config = small(directory / "data", reserve_bytes=8 * SEGMENT)
-    async with opened(config, means(files)) as node:
+    async with opened(config, dependencies(files)) as node:
         await node.store("main").streams.append("s", NO_STREAM, events(3))
         assert await hold_reserve(node)
     (directory / "data" / "journal" / "spare").unlink(missing_ok=True)
     await asyncio.to_thread(_fill, directory, files, mounted)
-    async with opened(config, means(files)) as node:
+    async with opened(config, dependencies(files)) as node:
         assert len(await node.store("main").streams.read("s")) == 3
         assert not node.failed.done()

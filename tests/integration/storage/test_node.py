@@ -1,4 +1,4 @@
-"""A node as a whole: several stores, dropping, truncation of the journal, one process at a time, an orderly end."""
+"""A whole node: several stores, dropping stores, journal truncation, the directory lock and shutdown."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def test_a_second_process_is_refused(tmp_path):
         pass
 
 
-async def test_a_store_directory_belongs_to_one_node_too(tmp_path):
+async def test_a_store_directory_is_locked_by_one_node_too(tmp_path):
     shared = StoreConfig("main", data_dir=tmp_path / "shared")
     async with opened(small(tmp_path / "one", shared)):
         with pytest.raises(DataDirLocked):
@@ -76,10 +76,10 @@ async def test_a_refused_start_leaves_no_thread_and_no_lock(tmp_path):
         for _ in range(3):
             with pytest.raises(DataDirLocked):
                 await Node.open(small(tmp_path))
-        assert own_threads() <= before + 1  # a helper may just be starting
+        assert own_threads() <= before + 1  # A helper thread may just be starting.
 
 
-async def test_stores_are_apart(tmp_path):
+async def test_stores_are_independent(tmp_path):
     async with opened(small(tmp_path, "one", "two")) as node:
         for name in ("one", "two"):
             assert await node.store(name).streams.append("s", NO_STREAM, events(2)) == 1
@@ -118,7 +118,7 @@ async def test_a_dropped_store_is_gone_with_its_file_and_its_name_is_free(tmp_pa
         assert await everything(node) == live
 
 
-async def test_a_store_dropped_while_it_is_used_answers_or_refuses(tmp_path):
+async def test_calls_on_a_store_that_is_being_dropped_succeed_or_raise_a_shoal_error(tmp_path):
     async with opened(small(tmp_path)) as node:
         store = await node.create_store("extra")
         await store.streams.append("s", NO_STREAM, events(50))
@@ -136,9 +136,9 @@ async def test_a_store_dropped_while_it_is_used_answers_or_refuses(tmp_path):
         assert await node.store("main").streams.append("s", NO_STREAM, events(1)) == 0
 
 
-async def test_a_store_dropped_twice_at_once_is_dropped_once_with_all_it_had_open(tmp_path):
+async def test_concurrent_drops_remove_a_store_once_and_close_its_resources(tmp_path):
     async with opened(small(tmp_path)) as node:
-        for consumed in (False, True):  # whether the drop waits for consumers in the middle
+        for consumed in (False, True):  # With a consumer, the drop has to wait partway through.
             store = await node.create_store("extra")
             await store.streams.append("s", NO_STREAM, events(1))
             await store.subscriptions.create("all", None, "sub")
@@ -156,7 +156,7 @@ async def test_a_store_dropped_twice_at_once_is_dropped_once_with_all_it_had_ope
             await node.drop_store("extra")
 
 
-async def test_a_drop_that_is_cancelled_leaves_the_others_alone(tmp_path):
+async def test_cancelling_a_drop_does_not_affect_other_drops(tmp_path):
     async with opened(small(tmp_path, "main", "a", "b")) as node:
         drops = [asyncio.create_task(node.drop_store(name)) for name in ("a", "b")]
         await until(lambda: "a" not in node.stores)
@@ -165,7 +165,7 @@ async def test_a_drop_that_is_cancelled_leaves_the_others_alone(tmp_path):
         await until(lambda: not [*(tmp_path / "db/g1").glob("[ab]-*.db")])
 
 
-async def test_the_journal_stays_short_and_what_is_dropped_is_in_the_database(tmp_path):
+async def test_the_journal_is_truncated_and_the_removed_entries_are_in_the_database(tmp_path):
     async with opened(small(tmp_path, commit_rows=20)) as node:
         store = node.store("main")
         for _ in range(150):
@@ -186,8 +186,8 @@ async def test_the_journal_stays_short_and_what_is_dropped_is_in_the_database(tm
         assert (await node.verify()).problems == []
 
 
-async def test_no_segment_goes_while_a_reader_keeps_the_commit_from_being_durable(tmp_path):
-    """A commit alone proves nothing: the checkpoint must have been able to move all of it."""
+async def test_no_segment_is_removed_while_a_reader_blocks_the_checkpoint(tmp_path):
+    """A commit is not durable until a checkpoint has moved all of it into the database file."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(1))
@@ -210,7 +210,7 @@ async def test_no_segment_goes_while_a_reader_keeps_the_commit_from_being_durabl
         assert node._journal.stats.segments_dropped > 0
 
 
-async def test_rows_of_streams_deleted_for_ever_are_removed_by_and_by(tmp_path, monkeypatch):
+async def test_rows_of_hard_deleted_streams_are_removed_gradually(tmp_path, monkeypatch):
     monkeypatch.setattr("shoal.storage.engine.store_db.RECLAIM_ROWS", 30)
     monkeypatch.setattr("shoal.storage.engine.writer.STEP_PAUSE_S", 0.001)
     async with opened(small(tmp_path)) as node:
@@ -231,7 +231,7 @@ async def test_rows_of_streams_deleted_for_ever_are_removed_by_and_by(tmp_path, 
 
 
 async def test_a_node_closed_right_after_a_hard_delete_stays_closed(tmp_path, monkeypatch):
-    """The timer that goes on removing rows must not start a thread on closed files."""
+    """The timer that continues removing rows must not start a thread on closed files."""
     monkeypatch.setattr("shoal.storage.engine.writer.STEP_PAUSE_S", 0.01)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
@@ -244,7 +244,7 @@ async def test_a_node_closed_right_after_a_hard_delete_stays_closed(tmp_path, mo
     assert threading.active_count() < before
 
 
-async def test_closing_twice_and_using_it_afterwards(tmp_path):
+async def test_closing_twice_is_harmless_and_later_calls_are_refused(tmp_path):
     node = await Node.open(small(tmp_path))
     store = node.store("main")
     waiting = asyncio.ensure_future(store.wait_for(5, 10_000))
@@ -272,8 +272,8 @@ async def test_closing_twice_and_using_it_afterwards(tmp_path):
             await late
 
 
-async def test_a_delete_is_seen_by_reads_that_began_after_it_though_sqlite_commits_meanwhile(tmp_path):
-    """The read's snapshot may be older than the commit whose report makes memory forget the delete."""
+async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_meanwhile(tmp_path):
+    """The read's snapshot may be older than the commit that removes the delete from memory."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(5))
@@ -283,7 +283,7 @@ async def test_a_delete_is_seen_by_reads_that_began_after_it_though_sqlite_commi
         found = context.queries.event_rows
 
         class Slow:
-            """The reader answers from before the commit, after the loop has heard of it."""
+            """Returns rows from before the commit, after the event loop has processed that commit."""
 
             def __getattr__(self, name):
                 return getattr(context.reader_before, name)
@@ -306,7 +306,7 @@ async def test_a_delete_is_seen_by_reads_that_began_after_it_though_sqlite_commi
         context.reader = context.reader_before
 
 
-async def test_a_tail_of_one_stream_that_begins_now_gives_only_what_comes(tmp_path, monkeypatch):
+async def test_a_stream_tail_from_the_current_position_reads_only_new_events(tmp_path, monkeypatch):
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(30))
@@ -330,7 +330,7 @@ async def test_a_tail_of_one_stream_that_begins_now_gives_only_what_comes(tmp_pa
         await tail.aclose()
 
 
-async def test_figures_say_what_was_done(tmp_path):
+async def test_stats_and_info_reflect_the_appends(tmp_path):
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         writes = [StreamWrite("a", ANY_VERSION, events(2)), StreamWrite("b", ANY_VERSION, events(1))]
@@ -349,7 +349,9 @@ async def test_figures_say_what_was_done(tmp_path):
         assert SEGMENT
 
 
-async def test_stores_made_at_once_keep_to_the_limit_and_the_configured_ones_always_come_back(tmp_path):
+async def test_concurrent_creates_respect_the_store_limit_and_configured_stores_are_always_recreated(
+    tmp_path,
+):
     config = structs.replace(small(tmp_path), http=HttpConfig(max_stores=3))
     async with opened(config) as node:
         await node.drop_store("main")
@@ -362,7 +364,7 @@ async def test_stores_made_at_once_keep_to_the_limit_and_the_configured_ones_alw
             await node.create_store("more")
 
 
-async def test_creating_and_dropping_a_store_at_once_ends_in_one_or_the_other(tmp_path):
+async def test_concurrent_creates_and_drops_leave_a_usable_store(tmp_path):
     async with opened(small(tmp_path)) as node:
 
         async def again_and_again(change):
@@ -378,13 +380,13 @@ async def test_creating_and_dropping_a_store_at_once_ends_in_one_or_the_other(tm
 
 
 async def turns():
-    """Whatever can go on goes on."""
+    """Lets all runnable tasks make progress."""
     for _ in range(6):
         await asyncio.sleep(0)
 
 
-async def test_a_store_made_dropped_and_made_anew_before_its_file_was_there_reads_its_own_file(tmp_path):
-    """On a slow card, or a board that catches up, entries are decided long before the writer has taken them."""
+async def test_a_store_recreated_before_its_first_file_existed_reads_its_own_file(tmp_path):
+    """On a slow card, or on a node that is catching up, entries are decided long before the writer applies them."""
     async with opened(small(tmp_path)) as node:
         writer, gates = node._threads.writer, (threading.Event(), threading.Event())
         first_there = asyncio.get_running_loop().create_future()
@@ -406,7 +408,7 @@ async def test_a_store_made_dropped_and_made_anew_before_its_file_was_there_read
         for version in range(-1, 2):
             await store.streams.append("s", version, events(1))
         await commit(node)
-        node.sequencer.decider.stores["x"]._heads.clear()  # as if others had needed the room
+        node.sequencer.decider.stores["x"]._heads.clear()  # Simulate eviction from the cache.
         assert len(await store.streams.read("s")) == 3
         assert await store.streams.get_version("s") == 2
         with pytest.raises(WrongExpectedVersion):
@@ -414,7 +416,7 @@ async def test_a_store_made_dropped_and_made_anew_before_its_file_was_there_read
         assert len(list((tmp_path / "db" / "g1").glob("x-*.db"))) == 1
 
 
-async def test_a_store_opened_twice_in_one_process_is_told_so(tmp_path):
+async def test_opening_a_store_twice_in_one_process_is_refused(tmp_path):
     async with shoal.open("main", data_dir=tmp_path):
         with pytest.raises(DataDirLocked, match="open in this process already; close that store first"):
             async with shoal.open("main", data_dir=str(tmp_path)):
@@ -424,14 +426,14 @@ async def test_a_store_opened_twice_in_one_process_is_told_so(tmp_path):
 
 
 @pytest.mark.parametrize("nothing", ["", "  ", None])
-async def test_a_data_directory_without_a_name_is_refused(nothing):
+async def test_an_empty_data_directory_name_is_refused(nothing):
     with pytest.raises(ConfigError, match="data_dir"):
         shoal.open("main", data_dir=nothing)
 
 
 @pytest.mark.parametrize("direction", ["forward", "backward"])
-async def test_of_a_stream_deleted_while_all_are_read_nothing_is_shown(tmp_path, direction):
-    """A part of it is in SQLite, which is asked after the delete, and a part in memory, which was taken before."""
+async def test_a_stream_deleted_during_a_read_of_all_events_is_hidden_completely(tmp_path, direction):
+    """One part of the stream is read from memory before the delete, and the other from SQLite after it."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         for stream, count in (("kept", 1), ("s", 5)):
@@ -443,7 +445,7 @@ async def test_of_a_stream_deleted_while_all_are_read_nothing_is_shown(tmp_path,
         reader = context.reader
 
         class Slow:
-            """Whoever reads waits for it until the stream is deleted."""
+            """Deletes the stream before it runs a query."""
 
             async def run(self, query, *arguments):
                 await store.streams.delete("s")
@@ -457,8 +459,8 @@ async def test_of_a_stream_deleted_while_all_are_read_nothing_is_shown(tmp_path,
         assert page.next == (page.head if direction == "forward" else 1)
 
 
-async def test_a_commit_that_did_not_hold_the_last_entry_leaves_the_next_one_due(tmp_path):
-    """Also an entry without rows, as a delete: else it would wait in the transaction until something else came."""
+async def test_a_commit_that_lacks_the_last_entry_schedules_another_commit(tmp_path):
+    """An entry without rows, such as a delete, would otherwise stay uncommitted until the next write."""
     async with opened(small(tmp_path)) as node:
         await node.store("main").streams.append("s", NO_STREAM, events(1))
         await commit(node)

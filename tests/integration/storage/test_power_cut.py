@@ -1,8 +1,8 @@
-"""Power loss at any moment: everything acknowledged is there once, nothing is there in part.
+"""After a power cut at any point, everything acknowledged is stored once and nothing is stored in part.
 
-Lives of a board are recorded and cut at every write, sync and rename (docs/design/testing.md); each image is
-recovered by the real code with SQLite's own VFS and held against the same life uncut. Images per run:
-SHOAL_POWER_CUT_IMAGES, a small sample unless told.
+A node's run is recorded and cut at every write, sync and rename (docs/design/testing.md). The real code
+recovers each image with SQLite's own VFS, and the result is compared with the uninterrupted run.
+SHOAL_POWER_CUT_IMAGES sets the number of images. The default is a small sample.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 IMAGES = int(os.environ.get("SHOAL_POWER_CUT_IMAGES", "80"))
 SEEDS = range(FIRST_SEED + 1, FIRST_SEED + (9 if IMAGES >= 400 else 3))
-SECOND_LIVES = 0.25
-"""Share of the images that come from boards cut a second time, during recovery or soon after."""
+SECOND_CUT_SHARE = 0.25
+"""The share of images in which power is cut a second time, during recovery or soon after."""
 
 
 @pytest.fixture(scope="module")
 def pool() -> Iterator[ProcessPoolExecutor]:
-    """Processes of their own: lives run in one thread, which blocks its loop as no node may.
+    """Separate processes, because a recorded run uses one thread and blocks its event loop.
 
-    The store spreads streams over its writer partitions by `hash`: fixed, so that a seed is a log.
+    The store assigns streams to writer partitions by `hash`. It is fixed, so that a seed determines the log.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONHASHSEED", "0")
@@ -48,9 +48,9 @@ def pool() -> Iterator[ProcessPoolExecutor]:
 
 
 def jobs() -> list[Job]:
-    """Every seed the same share, rounded up."""
+    """Gives every seed the same share of the images, rounded up."""
     share = -(-IMAGES // len(SEEDS))
-    again = round(share * SECOND_LIVES / IMAGES_AFTER)
+    again = round(share * SECOND_CUT_SHARE / IMAGES_AFTER)
     return [Job(seed, max(1, share - again * IMAGES_AFTER), again) for seed in SEEDS]
 
 
@@ -65,38 +65,38 @@ def test_no_power_cut_loses_doubles_or_splits_what_was_acknowledged(
     failed = sum(outcome.failed for outcome in outcomes)
     with capsys.disabled():
         rate = f"{images} images of power cuts in {seconds:.0f} s, {images / seconds:.0f}/s, {failed} bad"
-        print(f"\n{rate}")  # noqa: T201 - for the eye of whoever waits for it
+        print(f"\n{rate}")  # noqa: T201 - progress for the person who runs the test
     assert not failed, "\n\n".join(text for outcome in outcomes for text in outcome.failures)
     assert images >= IMAGES
-    assert_it_was_worth_cutting(outcomes)
+    assert_coverage(outcomes)
 
 
-def assert_it_was_worth_cutting(outcomes: list[Outcome]) -> None:
-    """The lives did what the images are about."""
+def assert_coverage(outcomes: list[Outcome]) -> None:
+    """Checks that the recorded runs exercised everything that the images are meant to cover."""
     facts: Counter[str] = Counter()
     for outcome in outcomes:
         facts.update(outcome.facts)
         assert outcome.facts["journal begins at"] > 1, "no segment was ever dropped"
         assert outcome.facts["copied"], "the databases were never copied"
-        assert outcome.facts["pages given back"], "no page was ever given back"
-    for answer in (
+        assert outcome.facts["pages given back"], "no page was ever released"
+    for decision in (
         *("accepted", "duplicate", "wrong-expected-version", "condition-failed", "event-id-reused"),
         "beginning removed",
         *(command.__name__ for command in get_args(SubscriptionCommand)),
     ):
-        assert facts[answer] > len(SEEDS), f"{answer}: {facts}"
+        assert facts[decision] > len(SEEDS), f"{decision}: {facts}"
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_broken_rule_is_found(pool: ProcessPoolExecutor, mutant: str) -> None:
-    """Proof that the images can fail: each rule of writing to the disk, broken on purpose, shows."""
+    """Proves that the check can fail: breaking any rule for writing to the disk is detected."""
     outcome = pool.submit(run, Job(seed=1, count=800, mutant=mutant)).result()
-    assert outcome.failed, f"{outcome.images} images, and nobody noticed: {mutant}"
+    assert outcome.failed, f"{outcome.images} images, and none detected the mutant: {mutant}"
 
 
-def test_a_replay_of_the_whole_journal_decides_as_the_life_did(pool: ProcessPoolExecutor) -> None:
-    """All databases lost, the journal kept: every event, stream and snapshot comes back, and no other."""
+def test_a_replay_of_the_whole_journal_repeats_the_original_decisions(pool: ProcessPoolExecutor) -> None:
+    """If only the journal survives, exactly the original events, streams and snapshots are rebuilt."""
     problems = [
         problem
         for problem in pool.map(replay, range(FIRST_SEED + 100, FIRST_SEED + 100 + in_soak(16)))
@@ -107,19 +107,19 @@ def test_a_replay_of_the_whole_journal_decides_as_the_life_did(pool: ProcessPool
 
 @pytest.mark.soak
 def test_the_same_seed_writes_the_same_log(pool: ProcessPoolExecutor) -> None:
-    """Else a failing image could not be built again from what its description says."""
+    """Otherwise a failing image could not be rebuilt from its description."""
     first, second = pool.map(log_shape, (1, 1))
     assert len(first) > 1000
     assert first == second
 
 
 def test_bytes_left_by_a_torn_batch_do_no_harm_later(tmp_path: Path) -> None:
-    """A batch may lose its first sector and keep others far behind; the segment goes on and is left behind."""
+    """A batch may lose its first sector and keep later ones. The segment is then appended to and completed."""
     disk = PowerCutDisk(tmp_path / "live")
     journal = open_at(disk.files, disk.root)
     journal.append_records([(Kind.NORMAL, 1, 1, b"a" * 400)])
-    room = SEGMENT_BYTES - HEADER_BYTES - record_bytes(400) - record_bytes(0)
-    journal.append_records([(Kind.NORMAL, 2, 1, b"b" * room)])
+    space = SEGMENT_BYTES - HEADER_BYTES - record_bytes(400) - record_bytes(0)
+    journal.append_records([(Kind.NORMAL, 2, 1, b"b" * space)])
     journal.close()
     disk.close()
     before_sync = len(disk.log.entries) - 1

@@ -1,4 +1,4 @@
-"""Power loss at any write, sync, rename or unlink of an install: the old state or the new one, never a mixture."""
+"""A power cut at any write, sync, rename or unlink of an install leaves the old or the new state, never a mixture."""
 
 from __future__ import annotations
 
@@ -25,26 +25,30 @@ from tests.support.simulation.seeds import FIRST_SEED, quick_first
 
 IMAGES = int(os.environ.get("SHOAL_POWER_CUT_INSTALL_IMAGES", "45"))
 ENOUGH = 300
-"""Images among which a broken rule shows; the first that does ends the search."""
-LIVES = {"another log": (False, False), "a log that goes on": (True, False), "the second time": (False, True)}
+"""Enough images to detect a broken rule. The search ends at the first failure."""
+SCENARIOS = {
+    "another log": (False, False),
+    "a log that goes on": (True, False),
+    "the second time": (False, True),
+}
 
 
 @pytest.fixture
 def path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """Where files are in memory, if the machine has that."""
+    """A temporary directory, in memory if the machine supports that."""
     made = Path(tempfile.mkdtemp(prefix="shoal-install-", dir=scratch_root()))
     yield made
     shutil.rmtree(made)
 
 
 def last_part(log: WriteLog) -> list[int]:
-    """Every cut from when everything has come."""
+    """The cut points after all data has been received."""
     fed = next(n for n, entry in enumerate(log.entries) if isinstance(entry, Mark) and entry.value == FED)
     return [cut for cut in log.cuts() if cut >= fed]
 
 
 def every_image(installed: Installed, target: Path, count: int) -> Iterator[Image]:
-    """A third is cut anywhere, the others in its last part; the fates are drawn anew each time."""
+    """Cuts a third of the images anywhere and the rest in the last part, each with its own random outcomes."""
     yield from images(installed.log, target, count // 3, seed=FIRST_SEED + 1)
     cuts, late = last_part(installed.log), count * 2 // 3
     for number in range(late):
@@ -52,7 +56,7 @@ def every_image(installed: Installed, target: Path, count: int) -> Iterator[Imag
 
 
 def cut_everywhere(installed: Installed, target: Path, count: int) -> Counter[str]:
-    """Judge every image; how many were old and new."""
+    """Checks every image, and counts how many have the old and the new state."""
     seen: Counter[str] = Counter()
     for number, image in enumerate(every_image(installed, target, count)):
         try:
@@ -64,9 +68,9 @@ def cut_everywhere(installed: Installed, target: Path, count: int) -> Counter[st
     return seen
 
 
-@pytest.mark.parametrize("life", quick_first(LIVES))
-def test_an_install_that_is_cut_is_the_old_state_or_the_new(path: Path, life: str) -> None:
-    follows, again = LIVES[life]
+@pytest.mark.parametrize("scenario", quick_first(SCENARIOS))
+def test_an_interrupted_install_leaves_the_old_state_or_the_new(path: Path, scenario: str) -> None:
+    follows, again = SCENARIOS[scenario]
     installed = record(path, follows=follows, again=again)
     assert installed.kept == follows
     seen = cut_everywhere(installed, path / "image", IMAGES)
@@ -74,7 +78,7 @@ def test_an_install_that_is_cut_is_the_old_state_or_the_new(path: Path, life: st
 
 
 @pytest.mark.soak
-def test_a_start_that_finishes_an_install_may_be_cut_too(path: Path) -> None:
+def test_a_start_that_finishes_an_install_may_be_interrupted_too(path: Path) -> None:
     installed = record(path, follows=False)
     rng = random.Random(FIRST_SEED + 1)
     begun = 0
@@ -118,7 +122,7 @@ _replace = Journal._replace
 @pytest.mark.parametrize("mutant", ["names not synced", "the journal before the word", "the vote forgotten"])
 @pytest.mark.soak
 def test_a_broken_rule_is_found(path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
-    """Proof that the images can fail."""
+    """Proves that the check of the images can fail."""
     with monkeypatch.context() as patch:
         match mutant:
             case "names not synced":

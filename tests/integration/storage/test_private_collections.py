@@ -1,4 +1,4 @@
-"""Named private documents: each is saved on its own, and the move from the shared document loses nothing."""
+"""Each named private document is saved separately, and the migration from the shared document loses nothing."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def test_the_slot_of_a_removed_item_is_reused(load):
 
 
 @pytest.mark.parametrize("saved", range(len(ITEMS) + 1))
-async def test_a_move_that_is_interrupted_loses_nothing(load, monkeypatch, saved):
+async def test_an_interrupted_migration_loses_nothing(load, monkeypatch, saved):
     await (await load(separate=False))[0].save(ITEMS)
     collection, _ = await load()
     left, save = iter(range(saved)), PrivateDocument.save

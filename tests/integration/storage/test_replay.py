@@ -1,4 +1,4 @@
-"""A killed node decides everything again as it had decided: the same entries give the same answers, on every path."""
+"""A killed node repeats its decisions on replay: the same entries give the same results on every code path."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ TAGS = ("s", "t")
 
 @pytest.fixture(autouse=True)
 def blocking_is_fine(nothing_blocks_the_loop):
-    """These nodes run in one thread, so that an example is the same each time."""
+    """Allows blocking calls, because these nodes run in one thread to make each example reproducible."""
     nothing_blocks_the_loop.deactivate()
     yield
     nothing_blocks_the_loop.activate()
@@ -167,12 +167,12 @@ async def do(store: Any, command: Any) -> Any:
         case ("forget", stream_id):
             return await store.snapshots.delete(stream_id)
         case Settle() | ReplayParked() | ExtendLeases():
-            command = as_asked_now(store, command)
+            command = for_current_state(store, command)
     return await submit(store, command)
 
 
-def as_asked_now(store: Any, command: Any) -> Any:
-    """Of the subscription's present life, and only about events that are there."""
+def for_current_state(store: Any, command: Any) -> Any:
+    """Adapts a command to the subscription's current generation and to the events that exist."""
     known = store._context.memory.subscriptions.get(command.name)
     command = structs.replace(command, life=known.life if known else 0)
     if isinstance(command, Settle):
@@ -182,8 +182,8 @@ def as_asked_now(store: Any, command: Any) -> Any:
 
 
 async def play(node: Any, script: Any, clock: FakeClock) -> list[Any]:
-    """Each inner list is asked in one turn of the loop, so that its commands share an entry."""
-    answers = []
+    """Submits each inner list in one iteration of the event loop, so that its commands share an entry."""
+    results = []
     for turn in script:
         if turn == "commit":
             await commit(node)
@@ -193,31 +193,31 @@ async def play(node: Any, script: Any, clock: FakeClock) -> list[Any]:
             clock.advance(31 * 24 * 3600 * 1_000)
         else:
             store = node.store("main")
-            answers += await asyncio.gather(*(do(store, each) for each in turn), return_exceptions=True)
-            unexpected = [a for a in answers if isinstance(a, Exception) and not isinstance(a, ShoalError)]
+            results += await asyncio.gather(*(do(store, each) for each in turn), return_exceptions=True)
+            unexpected = [a for a in results if isinstance(a, Exception) and not isinstance(a, ShoalError)]
             assert unexpected == []
         clock.advance(3)
-    return answers
+    return results
 
 
 async def late_retries(node: Any) -> list[Any]:
-    """What becomes of events whose ids may be there, deleted or forgotten."""
-    answers = []
+    """The results of appending events whose ids may be stored, deleted or expired."""
+    results = []
     for stream_id in STREAMS:
         for number in range(6):
             try:
                 again = [NewEvent("x", 0, event_id=f"id-{number}")]
-                answers.append(await node.store("main").streams.append(stream_id, ANY_VERSION, again))
+                results.append(await node.store("main").streams.append(stream_id, ANY_VERSION, again))
             except ShoalError as error:
-                answers.append((error.code, error.facts))
-    return answers
+                results.append((error.code, error.facts))
+    return results
 
 
 @settings(max_examples=in_soak(60))
 @given(turns, st.sampled_from([2, 100_000]))
 @pytest.mark.soak
-def test_a_killed_node_comes_to_the_same_decisions(tmp_path_factory, script, commit_rows):
-    """Conflicts, duplicates, conditions and deletes included; whatever had been committed to SQLite by then."""
+def test_a_killed_node_replays_to_the_same_decisions(tmp_path_factory, script, commit_rows):
+    """This includes conflicts, duplicates, conditions and deletes, wherever SQLite last committed."""
 
     async def main() -> None:
         root = tmp_path_factory.mktemp("replay")
@@ -241,8 +241,8 @@ def test_a_killed_node_comes_to_the_same_decisions(tmp_path_factory, script, com
     run(main())
 
 
-def test_a_condition_beside_a_delete_of_what_it_matches(tmp_path):
-    """Both in one turn: the answer is that of their order in the log, live and replayed."""
+def test_a_condition_and_a_concurrent_delete_are_decided_in_log_order(tmp_path):
+    """Both are submitted in one iteration of the event loop, and the replay gives the same result."""
 
     async def main() -> None:
         async with opened(small(tmp_path / "live"), inline_dependencies()) as node:
@@ -285,7 +285,7 @@ selections = st.builds(
 
 
 async def all_reads(node: Any, draws: list[tuple[EventFilter, int | None, int]]) -> list[Any]:
-    """Every reading call, with what it answers or refuses."""
+    """The results or errors of every kind of read."""
     store = node.store("main")
     streams = store.streams
     asked = [
@@ -317,11 +317,11 @@ async def all_reads(node: Any, draws: list[tuple[EventFilter, int | None, int]])
 
 @settings(max_examples=in_soak(60))
 @given(turns, st.lists(st.tuples(selections, st.none() | st.integers(0, 20), st.integers(1, 4)), max_size=4))
-def test_every_read_answers_the_same_wherever_the_last_commit_was(tmp_path_factory, script, draws):
-    """Once from the tail alone, once with commits in between, once from SQLite alone."""
+def test_every_read_returns_the_same_wherever_the_last_commit_was(tmp_path_factory, script, draws):
+    """Reads from the tail alone, from the tail and SQLite, and from SQLite alone."""
 
     async def main() -> None:
-        answers = []
+        results = []
         for how in ("tail", "as drawn", "database"):
             clock = FakeClock()
             config = small(tmp_path_factory.mktemp("reads"))
@@ -332,24 +332,24 @@ def test_every_read_answers_the_same_wherever_the_last_commit_was(tmp_path_facto
                 if how == "database":
                     await commit(node)
                     assert not [*node.sequencer.decider.stores["main"].tail.streams]
-                answers.append(_timeless(await all_reads(node, draws)))
-        assert answers[0] == answers[1] == answers[2]
+                results.append(_timeless(await all_reads(node, draws)))
+        assert results[0] == results[1] == results[2]
 
     run(main())
 
 
-def _timeless(answers: list[Any]) -> str:
-    """Ids made by the store differ from run to run."""
+def _timeless(results: list[Any]) -> str:
+    """The results without the ids that the store generates, which differ from run to run."""
     return "\n".join(
         repr([(e.stream_id, e.version, e.position, e.data_raw, e.tags_raw) for e in a.events] + [a.next])
         if hasattr(a, "events")
         else repr(a)
-        for a in answers
+        for a in results
     )
 
 
-def test_pages_followed_by_next_give_each_event_once(tmp_path):
-    """Whatever the page size, over SQLite and tail, forward and backward, with removed events in between."""
+def test_following_next_through_all_pages_gives_each_event_once(tmp_path):
+    """This holds for any page size, across SQLite and the tail, in both directions and past removed events."""
 
     async def main() -> None:
         async with opened(small(tmp_path), inline_dependencies()) as node:

@@ -1,4 +1,4 @@
-"""Restoring: into empty directories only, and whole or not at all, whatever fails on the way."""
+"""A restore writes only into empty directories, and no node starts on an incomplete restore."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.nodes import FailingFiles, everything, opened, small
 
 LAST_CUTS = 15
-"""Where it becomes whole."""
+"""The number of final cut points, during which the restore becomes complete."""
 
 
 class Saved(NamedTuple):
-    """A chain of backups, and what a board that is made of them must show."""
+    """A chain of backups, and the content that a node restored from them must have."""
 
     files: list[BackupFile]
     content: dict[str, Any]
@@ -53,33 +53,33 @@ def saved(tmp_path_factory: pytest.TempPathFactory) -> Saved:
 
 @pytest.fixture
 def scratch() -> Iterator[Path]:
-    """Where files are in memory, if the machine has that."""
+    """A temporary directory, in memory if the machine supports that."""
     made = Path(tempfile.mkdtemp(prefix="shoal-restore-", dir=scratch_root()))
     yield made
     shutil.rmtree(made)
 
 
-def fill_directory(saved: Saved, config: Config, means: Dependencies | None = None) -> None:
-    restore(saved.files, config, means or Dependencies(), lambda _: None)
+def fill_directory(saved: Saved, config: Config, dependencies: Dependencies | None = None) -> None:
+    restore(saved.files, config, dependencies or Dependencies(), lambda _: None)
 
 
 def state_of(config: Config) -> str:
-    """What says whether the directory is whole; empty where nothing says anything."""
+    """The marker that shows whether the restore is complete, or an empty string if there is none."""
     current = config.data_dir / "db" / CURRENT
     return current.read_text().partition("\n")[0] if current.exists() else ""
 
 
 def content_of(config: Config) -> dict[str, Any]:
-    """What the board shows that was restored."""
+    """The content of the restored node."""
 
-    async def look() -> dict[str, Any]:
+    async def read() -> dict[str, Any]:
         async with opened(config) as node:
             return await everything(node)
 
-    return asyncio.run(look())
+    return asyncio.run(read())
 
 
-async def test_it_is_a_new_board_with_a_new_history(saved: Saved, tmp_path: Path) -> None:
+async def test_a_restored_node_has_a_new_identity_and_a_new_history(saved: Saved, tmp_path: Path) -> None:
     config = await restored(saved.files, tmp_path / "a")
     named = Config(data_dir=tmp_path / "b", node_id="board-9", cluster_id="reef", storage=config.storage)
     await restored(saved.files, tmp_path / "b", named)
@@ -93,7 +93,7 @@ async def test_it_is_a_new_board_with_a_new_history(saved: Saved, tmp_path: Path
     assert len({incarnation for incarnation, _ in found}) == len({history for _, history in found}) == 2
 
 
-def test_stores_are_put_where_the_configuration_says(saved: Saved, tmp_path: Path) -> None:
+def test_stores_are_restored_into_their_configured_directories(saved: Saved, tmp_path: Path) -> None:
     own = tmp_path / "own"
     config = small(tmp_path / "data", "main", StoreConfig("second", own))
     fill_directory(saved, config)
@@ -101,7 +101,7 @@ def test_stores_are_put_where_the_configuration_says(saved: Saved, tmp_path: Pat
     assert content_of(config) == saved.content
 
 
-def test_a_directory_with_anything_in_it_is_left_alone(saved: Saved, tmp_path: Path) -> None:
+def test_a_directory_that_is_not_empty_is_left_unchanged(saved: Saved, tmp_path: Path) -> None:
     data_dir, own = tmp_path / "data", tmp_path / "own"
     config = small(data_dir, "main", StoreConfig("second", own))
     for path in (data_dir / "notes.txt", own / "db" / "second-2.db"):
@@ -118,10 +118,10 @@ def test_a_directory_with_anything_in_it_is_left_alone(saved: Saved, tmp_path: P
     assert content_of(config) == saved.content
 
 
-def test_a_begun_restore_takes_no_directory_that_it_did_not_fill(saved: Saved, tmp_path: Path) -> None:
-    means = Dependencies(files=FailingFiles(60, errno.EIO))  # type: ignore[arg-type] # answers what the real ones do
+def test_a_resumed_restore_refuses_a_directory_with_foreign_files(saved: Saved, tmp_path: Path) -> None:
+    dependencies = Dependencies(files=FailingFiles(60, errno.EIO))  # type: ignore[arg-type] # has the same interface
     with pytest.raises(OSError, match="Input/output"):
-        fill_directory(saved, small(tmp_path / "data"), means)
+        fill_directory(saved, small(tmp_path / "data"), dependencies)
     file = tmp_path / "own" / "db" / "second-2.db"
     file.parent.mkdir(parents=True)
     file.write_text("mine")
@@ -132,10 +132,10 @@ def test_a_begun_restore_takes_no_directory_that_it_did_not_fill(saved: Saved, t
 
 @pytest.mark.parametrize("step", [4, pytest.param(1, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
-def test_any_file_call_may_fail_and_the_same_command_goes_on(
+def test_after_any_failed_file_operation_the_same_command_completes_the_restore(
     saved: Saved, scratch: Path, code: int, step: int
 ) -> None:
-    """Nothing starts on what is there until then."""
+    """No node starts on the directory until the restore is complete."""
     failures = 0
     while True:
         config = small(scratch / str(failures))
@@ -156,14 +156,14 @@ def test_any_file_call_may_fail_and_the_same_command_goes_on(
             with pytest.raises(StorageError, match="run the same `shoal restore` once more"):
                 verify(config.data_dir)
         if failures % (5 * step) == 0 or state == FIRST_GENERATION:
-            if state != FIRST_GENERATION:  # else only what makes the last step durable has failed
+            if state != FIRST_GENERATION:  # Otherwise only the final sync has failed.
                 fill_directory(saved, config)
             assert content_of(config) == saved.content
         failures += step
     assert failures > 50
 
 
-def test_a_disk_that_is_too_small_is_told_before_it_is_full(saved: Saved, tmp_path: Path) -> None:
+def test_a_disk_that_is_too_small_is_reported_before_it_fills_up(saved: Saved, tmp_path: Path) -> None:
     files: Any = FailingFiles()
     files.free = 100_000
     with pytest.raises(
@@ -173,8 +173,8 @@ def test_a_disk_that_is_too_small_is_told_before_it_is_full(saved: Saved, tmp_pa
 
 
 @pytest.mark.parametrize("count", [15, pytest.param(500, marks=pytest.mark.soak)])
-def test_power_may_be_cut_at_any_moment(saved: Saved, scratch: Path, count: int) -> None:
-    """What is found is no board yet, for which the same command works, or all of it."""
+def test_a_restore_survives_a_power_cut_at_any_point(saved: Saved, scratch: Path, count: int) -> None:
+    """The restore is either complete, or the same command completes it."""
     disk = PowerCutDisk(scratch / "live")
     config = small(disk.root / "data")
     disk.files.mkdir(config.data_dir)

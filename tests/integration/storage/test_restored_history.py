@@ -1,4 +1,4 @@
-"""A board is restored to an earlier state and grows past what its clients had seen: they do not take it for the old."""
+"""Clients detect that a node was restored to an earlier state, even after it has grown past their positions."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ async def append(store: Any, *data: object) -> None:
     await store.streams.append("s", ANY_VERSION, [NewEvent("e", each) for each in data])
 
 
-async def test_who_has_seen_more_than_a_restored_board_had_is_told(tmp_path: Path) -> None:
+async def test_a_client_that_read_past_the_restored_state_gets_an_error(tmp_path: Path) -> None:
     values = {"listen": f"127.0.0.1:{free_ports(1)[0]}"}
     url = f"http://{values['listen']}"
     async with shoal.connect(url) as store, aclosing(store.streams.tail(ALL, 0)) as tail:
         consumer = store.subscriptions.subscribe("all", None, "mail")
-        async with running_node(tmp_path / "old", values) as board:
+        async with running_node(tmp_path / "old", values) as node:
             await append(store, 1, 2)
-            (tmp_path / "backup").write_bytes((await board.call("GET", "/v1/backup")).body)
+            (tmp_path / "backup").write_bytes((await node.call("GET", "/v1/backup")).body)
             await append(store, 3)
             seen = [await anext(tail) for _ in range(4)]
             assert {item.position for item in seen} == {1, 2, 3}

@@ -1,4 +1,4 @@
-"""Removal by age through restarts and wrong times, and what it says when it waits."""
+"""Removal by age across restarts and with wrong clocks, and the notes that explain why it waits."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ DAY_US = DAY_MS * 1_000
 
 
 def dated(*days: float) -> list[NewEvent]:
-    """Events that happened so many days after the clock's start."""
+    """Events that occurred the given numbers of days after the clock's start."""
     return [NewEvent("e", 0, occurred_at=START_US + round(day * DAY_US)) for day in days]
 
 
 async def after_a_night(data_dir: Path, ahead_ms: int) -> int:
-    """How many events a board removes that has restarted, and has then run for 23 hours."""
+    """The number of events that a node would remove 23 hours after a restart."""
     clock = FakeClock(START_US + (DAY_MS + ahead_ms) * 1_000)
     async with opened(small(data_dir), Dependencies(clock=clock)) as node:
         clock.advance(23 * HOUR_MS)
@@ -57,7 +57,7 @@ async def test_age_counts_across_a_restart_and_a_power_cut_but_not_with_a_wrong_
     assert "removal by age waits for 24 hours" in caplog.text
 
 
-async def test_a_time_after_the_arrival_blocks_nothing(tmp_path: Path) -> None:
+async def test_an_event_time_in_the_future_does_not_block_removal(tmp_path: Path) -> None:
     clock = FakeClock()
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
@@ -65,7 +65,7 @@ async def test_a_time_after_the_arrival_blocks_nothing(tmp_path: Path) -> None:
         dry = await store.streams.scavenge(
             "s", before=START_US + DAY_US, require_snapshot=False, dry_run=True
         )
-        assert dry.events == 2  # until the clock is steady, only the absurd time is overridden
+        assert dry.events == 2  # Until the clock is steady, only the implausible time is overridden.
         clock.advance(31 * DAY_MS)
         await store.streams.append("s", ANY_VERSION, dated(26_000, -1, -1))
         plan = await store.retention.set("s", max_age_ms=30 * DAY_MS)
@@ -77,7 +77,7 @@ async def test_a_time_after_the_arrival_blocks_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("quality", ["unknown", "rtc", "ntp"])
-async def test_a_clock_that_was_behind_does_not_age_events_whose_sender_knew_the_time(
+async def test_a_clock_that_was_behind_does_not_age_events_with_correct_sender_timestamps(
     tmp_path: Path, quality
 ) -> None:
     clock = FakeClock(quality=quality)
@@ -93,7 +93,7 @@ async def test_a_clock_that_was_behind_does_not_age_events_whose_sender_knew_the
         assert (plan.age_counts, plan.events) == (True, 0)
 
 
-async def test_young_events_are_found_behind_many_blocks_of_mixed_times(
+async def test_recent_events_are_found_after_many_blocks_of_mixed_times(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time_index, "SCAN_POSITIONS", 10)
@@ -108,7 +108,7 @@ async def test_young_events_are_found_behind_many_blocks_of_mixed_times(
         ).events == 35
 
 
-async def test_a_plan_says_what_keeps_old_events(tmp_path: Path) -> None:
+async def test_a_plan_explains_why_old_events_are_kept(tmp_path: Path) -> None:
     clock = FakeClock()
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
@@ -122,7 +122,7 @@ async def test_a_plan_says_what_keeps_old_events(tmp_path: Path) -> None:
         assert "'held' stay because subscriptions have not processed them: 'mail'" in held
 
 
-async def test_the_log_says_once_that_the_clock_is_not_synchronised(
+async def test_an_unsynchronised_clock_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with opened(small(tmp_path), Dependencies(clock=FakeClock(quality="rtc"))) as node:

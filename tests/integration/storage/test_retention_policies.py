@@ -1,4 +1,4 @@
-"""What policies say is removed by itself, by the leader, and by nobody's wrong clock."""
+"""The leader applies retention policies automatically, and a wrong clock removes nothing."""
 
 from __future__ import annotations
 
@@ -27,20 +27,20 @@ def _often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def until_first(node: Node, version: int, stream: str = "s") -> None:
-    """Until the stream begins there or later."""
+    """Waits until the stream begins at this version or a later one."""
     async with asyncio.timeout(20):
         while (await node.store("main").streams.read(stream, 0, 1))[0].version < version:
             await asyncio.sleep(0.01)
             assert not node.failed.done()
 
 
-async def looks(node: Node, count: int = 3) -> None:
-    """Until the policies were looked at some more times."""
+async def evaluations(node: Node, count: int = 3) -> None:
+    """Waits until the policies have been evaluated `count` more times."""
     left, policies, done = [count], node.store("main").retention, asyncio.Event()
-    look = type(policies)._remove_old
+    evaluate = type(policies)._remove_old
 
     async def counting() -> None:
-        await look(policies)
+        await evaluate(policies)
         left[0] -= 1
         if left[0] <= 0:
             done.set()
@@ -89,32 +89,32 @@ async def test_age_counts_only_after_a_day_of_synchronised_time_without_a_jump(
         store = node.store("main")
         await store.streams.append("s", ANY_VERSION, events(20))
         assert not (await store.retention.set("s", max_age_ms=3_600_000)).age_counts
-        await looks(node)
+        await evaluations(node)
         clock.advance(STEADY_MS - 1_000)
-        await looks(node)
+        await evaluations(node)
         disturb(clock)
-        await looks(node)
+        await evaluations(node)
         clock.quality = "ntp"
-        await looks(node)
+        await evaluations(node)
         clock.advance(STEADY_MS - 1_000)
-        await looks(node)
+        await evaluations(node)
         assert len(await store.streams.read("s")) == 20
         clock.advance(1_000)
         assert (await store.retention.get("s")).age_counts
         await until_first(node, 19)
 
 
-async def test_events_go_by_age_once_time_is_certain(tmp_path: Path) -> None:
+async def test_events_are_removed_by_age_once_the_clock_is_trusted(tmp_path: Path) -> None:
     clock = FakeClock()
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
         await store.retention.set("s", max_age_ms=2 * DAY_MS)
-        await looks(node)
+        await evaluations(node)
         for _ in range(4):
             await store.streams.append("s", ANY_VERSION, events(10))
             clock.advance(DAY_MS)
         await until_first(node, 20)
-        await looks(node)
+        await evaluations(node)
         assert len(await store.streams.read("s")) == 20
 
 
@@ -128,11 +128,11 @@ async def test_age_is_counted_from_the_corrected_time(tmp_path: Path) -> None:
         await store.retention.set("s", max_age_ms=90 * DAY_MS)
         clock.advance(STEADY_MS)
         await until_first(node, 5)
-        await looks(node)
+        await evaluations(node)
         assert len(await store.streams.read("s")) == 15
 
 
-async def test_events_grow_old_after_a_clock_was_far_ahead(tmp_path: Path) -> None:
+async def test_events_still_age_after_the_clock_was_far_ahead(tmp_path: Path) -> None:
     clock = FakeClock()
     right_ms = clock.epoch_ms()
     clock.set_wall((right_ms + 400 * DAY_MS) * 1000)
@@ -145,11 +145,11 @@ async def test_events_grow_old_after_a_clock_was_far_ahead(tmp_path: Path) -> No
         clock.advance(2 * DAY_MS)
         assert (await store.retention.get("s")).events == 0
         await store.retention.set("s", max_age_ms=DAY_MS)
-        await looks(node)
+        await evaluations(node)
         assert len(await store.streams.read("s")) == 1
 
 
-async def test_a_board_that_is_off_for_longer_than_the_age_limit_keeps_its_totals(tmp_path: Path) -> None:
+async def test_a_node_that_is_off_for_longer_than_the_age_limit_keeps_its_totals(tmp_path: Path) -> None:
     clock = FakeClock()
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
@@ -158,11 +158,11 @@ async def test_a_board_that_is_off_for_longer_than_the_age_limit_keeps_its_total
         await store.retention.set("s", max_age_ms=90 * DAY_MS)
         clock.advance(100 * DAY_MS)
         await until_first(node, 10)
-        await looks(node)
+        await evaluations(node)
         assert (await store.aggregate("s")).state == {"n": 20}
 
 
-async def test_a_subscription_that_stands_still_holds_events_for_so_long_and_no_longer(
+async def test_a_stalled_subscription_holds_events_only_up_to_its_hold_limit(
     tmp_path: Path,
 ) -> None:
     clock = FakeClock()
@@ -170,21 +170,21 @@ async def test_a_subscription_that_stands_still_holds_events_for_so_long_and_no_
         store = node.store("main")
         await store.subscriptions.create("stream", "s", "mail", retention_hold_max_ms=DAY_MS)
         await store.retention.set("s", max_count=1_000)
-        await looks(node, 1)  # from here on the clock is watched
+        await evaluations(node, 1)  # The clock is monitored from here on.
         for _ in range(3):
             await store.streams.append("s", ANY_VERSION, events(10))
             clock.advance(DAY_MS - 1_000)
         await store.streams.append("s", ANY_VERSION, events(1))
         await store.retention.set("s", max_count=1)
         await until_first(node, 20)
-        await looks(node)
+        await evaluations(node)
         assert len(await store.streams.read("s")) == 11
         assert [event.data for event in await store.streams.read("$retention")] == [
             {"subscription": "mail", "stream_id": "s", "first_version": 0, "last_version": 19}
         ]
 
 
-async def test_a_clock_that_is_set_right_takes_no_events_from_a_subscription(tmp_path: Path) -> None:
+async def test_correcting_the_clock_removes_no_events_that_a_subscription_holds(tmp_path: Path) -> None:
     clock = FakeClock(quality="unknown")
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         store = node.store("main")
@@ -196,7 +196,7 @@ async def test_a_clock_that_is_set_right_takes_no_events_from_a_subscription(tmp
         assert (done.events, done.held_by) == (0, ["mail"])
 
 
-async def test_when_the_disk_is_full_held_events_go_last(tmp_path: Path) -> None:
+async def test_on_a_full_disk_held_events_are_removed_last(tmp_path: Path) -> None:
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.subscriptions.create("stream", "held", "mail")
@@ -206,7 +206,7 @@ async def test_when_the_disk_is_full_held_events_go_last(tmp_path: Path) -> None
         await store.retention.set("*", max_count=1)
         await until_first(node, 9)
         await until_first(node, 9, "held")
-    async with opened(small(tmp_path)) as node:  # the disk was full until the board went off
+    async with opened(small(tmp_path)) as node:  # The disk was full until the node stopped.
         (loss,) = await node.store("main").streams.read("$retention")
         assert loss.data["stream_id"] == "held"
 
