@@ -1,4 +1,4 @@
-"""Every scenario of the benchmark runs to its end. At this size the figures mean nothing."""
+"""Every scenario of the benchmark runs to completion. At this size, the figures are meaningless."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ TINY = Sizes(
 
 @pytest.fixture(scope="module")
 def bench(pytestconfig: pytest.Config) -> Iterator[Bench]:
-    """It works on a real disk, because `tmp_path` may be in memory, where no writes are counted."""
+    """A benchmark on a real disk, because `tmp_path` may be in memory, where no writes are counted."""
     (build := pytestconfig.rootpath / "build").mkdir(exist_ok=True)
     with TemporaryDirectory(prefix="bench-", dir=build) as directory:
         yield Bench(Path(directory), TINY, lambda _: None, build_large)

@@ -1,4 +1,4 @@
-"""The benchmark's scenarios of three nodes, with real processes, as short as they go."""
+"""The benchmark's three-node scenarios, with real processes and the shortest possible settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def bench(tmp_path: Path) -> Bench:
 
 
 @pytest.mark.soak
-async def test_the_leader_is_killed_and_clients_go_on(bench: Bench, tmp_path: Path) -> None:
+async def test_clients_continue_after_the_leader_is_killed(bench: Bench, tmp_path: Path) -> None:
     (row,) = await outages.killed(bench)
     assert row.value is not None
     assert 0 < row.value.high < 20
@@ -32,7 +32,7 @@ async def test_the_leader_is_killed_and_clients_go_on(bench: Bench, tmp_path: Pa
 
 
 @pytest.mark.soak
-async def test_a_member_in_this_process_leads_and_follows(
+async def test_an_embedded_node_is_measured_as_leader_and_as_follower(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("shoal_host.bench.harness.bench.PHASES", 1)
@@ -50,7 +50,7 @@ async def test_a_member_in_this_process_leads_and_follows(
 
 
 @pytest.mark.soak
-async def test_loads_take_turns_and_a_rival_that_is_missing_is_said(
+async def test_the_comparison_measures_shoal_and_reports_missing_products(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missing = [msgspec.structs.replace(rival, binary=lambda: None) for rival in comparison.RIVALS]

@@ -1,4 +1,4 @@
-"""The real agent behind the real `shoald`, on a temporary root. That root has no network interfaces, so no mDNS."""
+"""The real agent behind the real `shoald`, on a temporary root without network interfaces and thus without mDNS."""
 
 from __future__ import annotations
 
@@ -64,19 +64,19 @@ class Board:
     async def get(self, path):
         async with aiohttp.request(
             "GET", self.store.url + path, headers={"Authorization": f"Bearer {self.token}"}
-        ) as answer:
-            return await answer.json()
+        ) as response:
+            return await response.json()
 
 
 @pytest.fixture
 async def board():
     with TemporaryDirectory() as root:  # pytest's own paths are too long for a socket
-        made = await asyncio.to_thread(Board, Path(root))
+        board = await asyncio.to_thread(Board, Path(root))
         try:
-            await made.store.start()
-            yield made
+            await board.store.start()
+            yield board
         finally:
-            await made.store.close()
+            await board.store.close()
 
 
 async def test_an_admin_manages_the_board_through_the_store(board: Board) -> None:
@@ -131,7 +131,7 @@ async def test_the_agent_and_the_store_do_not_depend_on_each_other(board: Board)
 
 
 def supervise(board: Board, stop: threading.Event) -> None:
-    """Run the current program with the first process's own supervisor."""
+    """Run the current program with the supervisor that init uses."""
     paths = board.paths
     with selectors.DefaultSelector() as selector:
         processes = Processes(paths, selector)

@@ -1,4 +1,4 @@
-"""What README says of installing shoal elsewhere, in an empty environment."""
+"""The installation methods in README work in an empty environment."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ with shoal.sync.open("main", data_dir="./data") as store:
     ["shoal[host] @ file://{}", "shoal[host] @ git+file://localhost{}", "wheel"],
     ids=["files", "git", "wheel"],
 )
-def test_it_is_installed_from_a_clone_a_git_url_and_a_wheel(tmp_path: Path, source: str) -> None:
+def test_shoal_is_installed_from_a_clone_a_git_url_and_a_wheel(tmp_path: Path, source: str) -> None:
     if "git+" in source and not (ROOT / ".git").exists():
-        pytest.skip("these files are no git repository")
+        pytest.skip("this directory is not a git repository")
     environ = {**os.environ, "PIP_CONSTRAINT": str(ROOT / "constraints.txt")}
 
     def run(*command: str) -> str:

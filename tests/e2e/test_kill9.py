@@ -1,7 +1,7 @@
-"""`kill -9` of the real process under load: nothing acknowledged is lost, nothing is there twice.
+"""`kill -9` of the real process under load: no acknowledged event is lost, and none is stored twice.
 
-Writers of five kinds run at once over HTTP. What a writer was told is kept in a `Ledger`; after each
-restart the whole store is read and compared with it.
+Writers of five kinds run at once over HTTP. A `Ledger` records what was acknowledged. After each
+restart the whole store is read and compared with the ledger.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Event = dict[str, Any]
 
 @dataclass
 class Ledger:
-    """What writers sent and what they were told. A key names one event; a group is one append, whole or absent."""
+    """The events that were sent and acknowledged. A key identifies an event; a group is one atomic append."""
 
     acknowledged: set[str] = field(default_factory=set)
     unknown: set[str] = field(default_factory=set)
@@ -38,7 +38,7 @@ class Ledger:
     made: int = 0
 
     def events(self, group_size: int, *, own_ids: bool) -> list[Event]:
-        """New events of one group."""
+        """Return the events of a new group."""
         self.made += 1
         group = f"g{self.made}"
         self.groups[group] = group_size
@@ -50,11 +50,11 @@ class Ledger:
         return events
 
     def sent(self, events: list[Event]) -> None:
-        """These may be in the store from now on."""
+        """Record that the events may be in the store from now on."""
         self.unknown.update(event["data"]["key"] for event in events)
 
-    def answered(self, events: list[Event]) -> None:
-        """These must be there from now on."""
+    def acknowledge(self, events: list[Event]) -> None:
+        """Record that the events must be in the store from now on."""
         keys = {event["data"]["key"] for event in events}
         self.unknown -= keys
         self.acknowledged |= keys
@@ -62,15 +62,15 @@ class Ledger:
             self.enough.set()
 
     def check(self, events: list[Event]) -> None:
-        """Compare with everything the store holds."""
+        """Compare the ledger with all events in the store."""
         for stream_id, stored in by_stream(events):
             assert [event["version"] for event in stored] == list(range(len(stored))), (
-                f"{stream_id} is not dense"
+                f"{stream_id} has a gap in its versions"
             )
         counts = Counter(event["data"]["key"] for event in events)
         assert not self.acknowledged - counts.keys(), "acknowledged events are lost"
         assert not counts.keys() - self.acknowledged - self.unknown, "events that nobody sent"
-        assert [key for key, count in counts.items() if count > 1] == [], "events are there twice"
+        assert [key for key, count in counts.items() if count > 1] == [], "events are stored twice"
         sizes = Counter(event["data"]["group"] for event in events)
         assert {group: size for group, size in sizes.items() if size != self.groups[group]} == {}, (
             "partial appends"
@@ -79,22 +79,22 @@ class Ledger:
 
 @dataclass
 class Client:
-    """Talks to the board; a connection that breaks is an answer that never came."""
+    """Appends to the node. After a broken connection, the outcome of an append is unknown."""
 
     session: aiohttp.ClientSession
     url: str
     ledger: Ledger
 
     async def post(self, path: str, body: Any, events: list[Event]) -> tuple[int, Event]:
-        """The status and document of an append; (0, {}) when none came, or the board said that it is leaving."""
+        """Append and return the status and the body, or (0, {}) if the node does not respond or is shutting down."""
         self.ledger.sent(events)
         try:
-            async with self.session.post(f"{self.url}/v1/{path}", json=body) as answer:
-                status, document = answer.status, await answer.json(content_type=None)
+            async with self.session.post(f"{self.url}/v1/{path}", json=body) as response:
+                status, document = response.status, await response.json(content_type=None)
         except (aiohttp.ClientError, OSError):
             return 0, {}
         if status in (200, 201):
-            self.ledger.answered(events)
+            self.ledger.acknowledge(events)
         return (0, {}) if status == 503 else (status, document)
 
 
@@ -102,7 +102,7 @@ Writer = Callable[[Client, int], Awaitable[None]]
 
 
 async def one_by_one(client: Client, number: int) -> None:
-    """Single events with ids of their own."""
+    """Append single events with client-chosen ids."""
     while True:
         events = client.ledger.events(1, own_ids=True)
         if (await client.post(f"streams/single-{number}", events, events))[0] == 0:
@@ -110,7 +110,7 @@ async def one_by_one(client: Client, number: int) -> None:
 
 
 async def in_batches(client: Client, number: int) -> None:
-    """Batches with ids of their own, and the exact version expected."""
+    """Append batches with client-chosen ids and an exact expected version."""
     path, version, size = f"streams/batch-{number}", -2, 7
     while True:
         events = client.ledger.events(size, own_ids=True)
@@ -123,7 +123,7 @@ async def in_batches(client: Client, number: int) -> None:
 
 
 async def without_ids(client: Client, number: int) -> None:
-    """Events whose ids the store makes, all writers into one stream."""
+    """Append events with generated ids to a stream that several writers share."""
     while True:
         events = client.ledger.events(1 + number % 3, own_ids=False)
         if (await client.post("streams/shared", events, events))[0] == 0:
@@ -131,7 +131,7 @@ async def without_ids(client: Client, number: int) -> None:
 
 
 async def over_two_streams(client: Client, number: int) -> None:
-    """Appends to two streams at once."""
+    """Append to two streams atomically."""
     while True:
         events = client.ledger.events(4, own_ids=True)
         writes = [
@@ -143,7 +143,7 @@ async def over_two_streams(client: Client, number: int) -> None:
 
 
 async def in_competition(client: Client, number: int) -> None:
-    """Several writers expect the same version of one stream: one wins, the others read on and try again."""
+    """Compete with other writers for the next version of one stream, and retry after a conflict."""
     version = -1
     while True:
         events = client.ledger.events(1, own_ids=False)
@@ -168,54 +168,54 @@ WRITERS: tuple[Writer, ...] = (
 
 
 @asynccontextmanager
-async def under_load(board: Shoald, ledger: Ledger) -> AsyncIterator[None]:
-    """All writers at work until the board goes; the block begins once enough was acknowledged."""
+async def under_load(node: Shoald, ledger: Ledger) -> AsyncIterator[None]:
+    """Run all writers until the node stops. The block starts once enough events are acknowledged."""
     ledger.enough.clear()
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
-        client = Client(session, board.url, ledger)
+        client = Client(session, node.url, ledger)
         writers = [asyncio.create_task(write(client, number)) for number, write in enumerate(WRITERS)]
         enough = asyncio.create_task(ledger.enough.wait())
         await asyncio.wait((*writers, enough), timeout=30, return_when=asyncio.FIRST_COMPLETED)
         enough.cancel()
         failed = [writer.exception() for writer in writers if writer.done()]
-        assert not failed, f"{failed}\n{board.log}"
+        assert not failed, f"{failed}\n{node.log}"
         yield
         await asyncio.wait_for(asyncio.gather(*writers), 30)
 
 
-async def read_and_check(board: Shoald, ledger: Ledger) -> list[Event]:
-    """The store against the ledger."""
+async def read_and_check(node: Shoald, ledger: Ledger) -> list[Event]:
+    """Read all events, check them against the ledger, and return them."""
     async with aiohttp.ClientSession() as session:
-        events = await all_events(session, board.url)
+        events = await all_events(session, node.url)
     ledger.check(events)
     return events
 
 
-async def first_thing_after_restart(board: Shoald, ledger: Ledger) -> None:
-    """Before anything else was read: versions are right, and an existing stream is known to exist."""
+async def check_versions_after_restart(node: Shoald, ledger: Ledger) -> None:
+    """Check, before any other read, that versions are correct and that existing streams are known to exist."""
     async with aiohttp.ClientSession() as session:
         for stream_id in ("batch-3", "shared", "contested"):
-            async with session.head(f"{board.url}/v1/streams/{stream_id}") as answer:
-                version = int(answer.headers["ETag"].strip('"'))
+            async with session.head(f"{node.url}/v1/streams/{stream_id}") as response:
+                version = int(response.headers["ETag"].strip('"'))
             body = {"expected_version": -1, "events": ledger.events(1, own_ids=False)}
-            async with session.post(f"{board.url}/v1/streams/{stream_id}", json=body) as answer:
-                problem = await answer.json(content_type=None)
-                assert (answer.status, problem["code"]) == (409, "wrong-expected-version")
+            async with session.post(f"{node.url}/v1/streams/{stream_id}", json=body) as response:
+                problem = await response.json(content_type=None)
+                assert (response.status, problem["code"]) == (409, "wrong-expected-version")
             params = {"direction": "backward", "limit": "1"}
-            async with session.get(f"{board.url}/v1/streams/{stream_id}", params=params) as answer:
-                page = await answer.json()
+            async with session.get(f"{node.url}/v1/streams/{stream_id}", params=params) as response:
+                page = await response.json()
             assert problem["actual_version"] == version == page["version"] == page["events"][0]["version"]
             assert version >= 0
 
 
-async def repeat_what_was_not_answered(board: Shoald, ledger: Ledger) -> None:
-    """The same events with the same ids again: stored if they were not, known if they were."""
-    stored = {event["data"]["key"]: event for event in await read_and_check(board, ledger)}
+async def retry_unacknowledged(node: Shoald, ledger: Ledger) -> None:
+    """Resend unacknowledged batches with the same ids. Each is stored, or recognised as a duplicate."""
+    stored = {event["data"]["key"]: event for event in await read_and_check(node, ledger)}
     open_groups = {key.split(".")[0] for key in ledger.unknown}
     async with aiohttp.ClientSession() as session:
-        client = Client(session, board.url, ledger)
+        client = Client(session, node.url, ledger)
         for group in sorted(open_groups):
-            if ledger.groups[group] != 7:  # the batches: their ids are their own
+            if ledger.groups[group] != 7:  # only the batches of seven, which have client-chosen ids
                 continue
             keys = [f"{group}.{at}" for at in range(7)]
             stream_id = stored[keys[0]]["stream_id"] if keys[0] in stored else "batch-3"
@@ -228,84 +228,84 @@ async def repeat_what_was_not_answered(board: Shoald, ledger: Ledger) -> None:
 
 
 @pytest.fixture
-async def board(tmp_path: Path) -> AsyncIterator[Shoald]:
-    board = Shoald(tmp_path / "data")
-    yield board
-    await board.close()
+async def node(tmp_path: Path) -> AsyncIterator[Shoald]:
+    node = Shoald(tmp_path / "data")
+    yield node
+    await node.close()
 
 
-async def test_kill_under_load_loses_nothing_and_doubles_nothing(board: Shoald) -> None:
-    ledger, chance = Ledger(), random.Random(FIRST_SEED + 9)
+async def test_a_kill_under_load_loses_and_duplicates_nothing(node: Shoald) -> None:
+    ledger, rng = Ledger(), random.Random(FIRST_SEED + 9)
     for _ in range(ROUNDS):
-        await board.start()
+        await node.start()
         if ledger.acknowledged:
-            await first_thing_after_restart(board, ledger)
-            await repeat_what_was_not_answered(board, ledger)
-        ledger.target = len(ledger.acknowledged) + chance.randrange(150, 900)
-        async with under_load(board, ledger):
-            await board.kill9()
-    await board.start()
-    await first_thing_after_restart(board, ledger)
-    await repeat_what_was_not_answered(board, ledger)
-    events = await read_and_check(board, ledger)
+            await check_versions_after_restart(node, ledger)
+            await retry_unacknowledged(node, ledger)
+        ledger.target = len(ledger.acknowledged) + rng.randrange(150, 900)
+        async with under_load(node, ledger):
+            await node.kill9()
+    await node.start()
+    await check_versions_after_restart(node, ledger)
+    await retry_unacknowledged(node, ledger)
+    events = await read_and_check(node, ledger)
     assert len(events) > ROUNDS * 150
 
 
 @pytest.mark.soak
-async def test_kill_while_recovering_changes_nothing(board: Shoald) -> None:
-    """Killed again at once, several times, before it was ready."""
+async def test_kill_while_recovering_changes_nothing(node: Shoald) -> None:
+    """The node is killed several more times before it is ready."""
     ledger = Ledger(target=2_000)
-    await board.start()
-    async with under_load(board, ledger):
-        await board.kill9()
+    await node.start()
+    async with under_load(node, ledger):
+        await node.kill9()
     for _ in range(3):
-        size = len(board.log)
-        await board.launch()
+        size = len(node.log)
+        await node.launch()
         os.sched_yield()
-        await board.kill9()
-        assert "Traceback" not in board.log[size:]
-    await board.start()
-    await first_thing_after_restart(board, ledger)
-    await read_and_check(board, ledger)
+        await node.kill9()
+        assert "Traceback" not in node.log[size:]
+    await node.start()
+    await check_versions_after_restart(node, ledger)
+    await read_and_check(node, ledger)
 
 
 @pytest.mark.soak
-async def test_sigterm_under_load_ends_with_0_and_loses_nothing(board: Shoald) -> None:
+async def test_sigterm_under_load_ends_with_0_and_loses_nothing(node: Shoald) -> None:
     ledger = Ledger(target=500)
-    await board.start()
-    async with under_load(board, ledger):
-        assert await board.stop() == 0
-    assert "Traceback" not in board.log
-    await board.start()
-    await read_and_check(board, ledger)
+    await node.start()
+    async with under_load(node, ledger):
+        assert await node.stop() == 0
+    assert "Traceback" not in node.log
+    await node.start()
+    await read_and_check(node, ledger)
 
 
 @pytest.mark.soak
-async def test_a_second_process_on_the_same_directory_is_refused(board: Shoald) -> None:
-    await board.start()
-    second = Shoald(board.data_dir)
+async def test_a_second_process_on_the_same_directory_is_refused(node: Shoald) -> None:
+    await node.start()
+    second = Shoald(node.data_dir)
     try:
         await second.launch()
         assert await asyncio.wait_for(second.ended(), 20) == 2
         lines = second.log.splitlines()
         assert len(lines) <= 3
-        assert str(board.data_dir) in second.log
+        assert str(node.data_dir) in second.log
         assert "in use" in second.log
     finally:
         await second.close()
-    await board.stop()
+    await node.stop()
 
 
-# --- files that are not as they were left
+# --- damaged files
 
 
-def segments(board: Shoald) -> list[Path]:
+def segments(node: Shoald) -> list[Path]:
     """The journal's files, oldest first."""
-    return sorted((board.data_dir / "journal").glob("*.seg"))
+    return sorted((node.data_dir / "journal").glob("*.seg"))
 
 
 def used_bytes(segment: Path) -> int:
-    """Where the zeros that were allocated ahead begin."""
+    """Return the offset at which the preallocated zeros begin."""
     return len(segment.read_bytes().rstrip(b"\0"))
 
 
@@ -316,60 +316,60 @@ def change(path: Path, offset: int, data: bytes) -> None:
         file.write(data)
 
 
-async def killed_after_load(board: Shoald) -> Ledger:
-    """A board that was killed with everything still in its journal."""
+async def killed_after_load(node: Shoald) -> Ledger:
+    """Kill the node under load, while all events are still in its journal, and return the ledger."""
     ledger = Ledger(target=1_000)
-    await board.start()
-    async with under_load(board, ledger):
-        await board.kill9()
+    await node.start()
+    async with under_load(node, ledger):
+        await node.kill9()
     return ledger
 
 
 @pytest.mark.soak
-async def test_a_torn_journal_tail_opens_and_says_so(board: Shoald) -> None:
-    ledger = await killed_after_load(board)
-    segment = segments(board)[-1]
+async def test_a_torn_journal_tail_is_truncated_and_logged(node: Shoald) -> None:
+    ledger = await killed_after_load(node)
+    segment = segments(node)[-1]
     end = -(-used_bytes(segment) // 8) * 8
     change(segment, end, b"SREC" + random.Random(1).randbytes(333))
-    await board.start()
-    assert "cut off" in board.log
-    await first_thing_after_restart(board, ledger)
-    await read_and_check(board, ledger)
-    assert await board.stop() == 0
+    await node.start()
+    assert "cut off" in node.log
+    await check_versions_after_restart(node, ledger)
+    await read_and_check(node, ledger)
+    assert await node.stop() == 0
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("where", [0.3, 0.9])
-async def test_a_flipped_byte_in_the_journal_is_refused_by_name(board: Shoald, where: float) -> None:
-    await killed_after_load(board)
-    segment = segments(board)[-1]
+async def test_a_flipped_journal_byte_stops_the_start_and_names_the_file(node: Shoald, where: float) -> None:
+    await killed_after_load(node)
+    segment = segments(node)[-1]
     offset = 4096 + int((used_bytes(segment) - 4096) * where)
     change(segment, offset, bytes([segment.read_bytes()[offset] ^ 0x10]))
-    before = len(board.log)
-    await board.launch()
-    assert await asyncio.wait_for(board.ended(), 30) not in (0, None)
-    said = board.log[before:]
-    assert str(segment) in said
-    assert "damaged" in said
-    assert "Traceback" not in said
-    assert len(said.splitlines()) <= 3
+    before = len(node.log)
+    await node.launch()
+    assert await asyncio.wait_for(node.ended(), 30) not in (0, None)
+    output = node.log[before:]
+    assert str(segment) in output
+    assert "damaged" in output
+    assert "Traceback" not in output
+    assert len(output.splitlines()) <= 3
 
 
-def database(board: Shoald) -> Path:
+def database(node: Shoald) -> Path:
     """The SQLite file of the store `main`."""
-    root = board.data_dir / "db"
+    root = node.data_dir / "db"
     (path,) = (root / (root / "CURRENT").read_text().strip()).glob("main-*.db")
     return path
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("damage", ["header", "pages", "cut"])
-async def test_a_corrupt_database_is_set_aside_and_rebuilt(board: Shoald, damage: str) -> None:
+async def test_a_corrupt_database_is_quarantined_and_rebuilt(node: Shoald, damage: str) -> None:
     ledger = Ledger(target=800)
-    await board.start()
-    async with under_load(board, ledger):
-        assert await board.stop() == 0
-    path = database(board)
+    await node.start()
+    async with under_load(node, ledger):
+        assert await node.stop() == 0
+    path = database(node)
     size = path.stat().st_size
     if damage == "header":
         change(path, 0, b"not a database at all")
@@ -378,10 +378,10 @@ async def test_a_corrupt_database_is_set_aside_and_rebuilt(board: Shoald, damage
             change(path, offset, random.Random(offset).randbytes(4096))
     else:
         os.truncate(path, size // 2)
-    await board.start()
-    assert "rebuilt" in board.log
-    await first_thing_after_restart(board, ledger)
-    await read_and_check(board, ledger)
-    kept = [found for found in (board.data_dir / "db").iterdir() if found.name.startswith("quarantine")]
+    await node.start()
+    assert "rebuilt" in node.log
+    await check_versions_after_restart(node, ledger)
+    await read_and_check(node, ledger)
+    kept = [found for found in (node.data_dir / "db").iterdir() if found.name.startswith("quarantine")]
     assert len(kept) == 1
-    assert await board.stop() == 0
+    assert await node.stop() == 0

@@ -1,4 +1,4 @@
-"""A short run of `shoal lab` on three real boards: every fault once, and every promise kept."""
+"""A short run of `shoal lab` on three real nodes: every fault is injected once, and no guarantee is violated."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.simulation.seeds import FIRST_SEED
 
 
 @pytest.mark.soak
-def test_three_boards_under_every_fault_keep_their_promises(tmp_path: Path) -> None:
-    """What there is time for: `shoal lab --minutes 10` is the real one."""
-    place = tmp_path / "lab"
+def test_three_nodes_keep_their_guarantees_under_every_fault(tmp_path: Path) -> None:
+    """This run is shortened. The full check is `shoal lab --minutes 10`."""
+    data_dir = tmp_path / "lab"
     result = run(
         *("lab", "--minutes", "0.4", "--seed", str(FIRST_SEED + 4), "--network", "proxies", "--clients", "6"),
-        *("--data-dir", str(place), "--json"),
+        *("--data-dir", str(data_dir), "--json"),
     )
     assert result.exit_code == 0, result.output
     report = json.loads(result.stdout)

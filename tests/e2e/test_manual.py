@@ -1,7 +1,7 @@
-"""The commands and programs of README and the manual, run as they stand.
+"""The commands and programs of README and the manual, run as written.
 
-A line `#> text` in a block promises that `text` is in what the block prints, in this order. Only addresses and
-directories differ from a reader's machine, so that tests can run beside a board of one's own. Blocks marked `text`
+A line `#> text` in a block means that the block must print `text`, in the order given. Only addresses and
+directories differ from a reader's machine, so that tests can run beside a developer's own node. Blocks marked `text`
 are not run; tests/repository/test_manual_names.py checks the commands and options in them.
 """
 
@@ -32,7 +32,7 @@ PATIENCE_S = 60
 
 
 class Block(NamedTuple):
-    """A fenced block: its page, its first word after the fence, what follows that, and the text."""
+    """A fenced code block. The language and the optional title are the words after the opening fence."""
 
     page: str
     language: str
@@ -40,7 +40,7 @@ class Block(NamedTuple):
     text: str
 
     @property
-    def promises(self) -> list[str]:
+    def expected_output(self) -> list[str]:
         return [line.removeprefix("#> ") for line in self.text.splitlines() if line.startswith("#> ")]
 
 
@@ -53,19 +53,19 @@ BLOCKS = [
 PYTHON = [block for block in BLOCKS if block.language == "python" and not block.title]
 SHELL = [block for block in BLOCKS if block.language == "sh" and not block.title]
 TITLED = {block.title: block for block in BLOCKS if block.title}
-"""Blocks that need more than one running board, and so have tests of their own."""
+"""Blocks that need more setup than one running node, and so have their own tests."""
 
 
-def test_every_example_says_what_it_prints() -> None:
-    assert all(block.promises for block in PYTHON + SHELL)
+def test_every_example_states_its_expected_output() -> None:
+    assert all(block.expected_output for block in PYTHON + SHELL)
 
 
 @pytest.fixture
-async def board(tmp_path: Path) -> AsyncIterator[Shoald]:
-    """One that is yet to be started."""
-    board = Shoald(tmp_path / "data")
-    yield board
-    await board.close()
+async def node(tmp_path: Path) -> AsyncIterator[Shoald]:
+    """A node that has not been started yet."""
+    node = Shoald(tmp_path / "data")
+    yield node
+    await node.close()
 
 
 def activated() -> dict[str, str]:
@@ -74,7 +74,7 @@ def activated() -> dict[str, str]:
 
 
 async def output_of(*command: str, cwd: Path) -> str:
-    """What a command prints; it must succeed."""
+    """Run a command, which must succeed, and return its output."""
     process = await asyncio.create_subprocess_exec(
         *command, cwd=cwd, stdin=DEVNULL, stdout=PIPE, stderr=STDOUT, env=activated()
     )
@@ -83,34 +83,34 @@ async def output_of(*command: str, cwd: Path) -> str:
     return out.decode()
 
 
-def assert_kept(promises: list[str], printed: str) -> None:
-    """Each promise is in what follows the one before."""
+def assert_printed(expected_output: list[str], printed: str) -> None:
+    """Assert that the expected texts were printed in order."""
     rest = printed
-    for promise in promises:
-        assert promise in rest, f"{promise!r} is not in {rest!r}, all of it: {printed!r}"
-        rest = rest.partition(promise)[2]
+    for expected in expected_output:
+        assert expected in rest, f"{expected!r} is not in {rest!r}, all of it: {printed!r}"
+        rest = rest.partition(expected)[2]
 
 
 @pytest.mark.parametrize("block", PYTHON, ids=lambda block: block.page)
-async def test_python_prints_what_the_manual_says(block: Block, board: Shoald, tmp_path: Path) -> None:
+async def test_python_prints_what_the_manual_says(block: Block, node: Shoald, tmp_path: Path) -> None:
     if DEFAULT_URL in block.text:
-        await board.start()
+        await node.start()
     script = tmp_path / "example.py"
-    script.write_text(block.text.replace(DEFAULT_URL, board.url))
-    assert_kept(block.promises, await output_of(sys.executable, str(script), cwd=tmp_path))
+    script.write_text(block.text.replace(DEFAULT_URL, node.url))
+    assert_printed(block.expected_output, await output_of(sys.executable, str(script), cwd=tmp_path))
 
 
 @pytest.mark.parametrize("block", SHELL, ids=lambda block: f"{block.page}-{block.text.split()[0]}")
-async def test_shell_prints_what_the_manual_says(block: Block, board: Shoald, tmp_path: Path) -> None:
-    await board.start()
-    text = block.text.replace(DEFAULT_URL, board.url)
-    script = f"set -eu -o pipefail; export SHOAL_URL={board.url}\n{text}"
-    assert_kept(block.promises, await output_of("bash", "-c", script, cwd=tmp_path))
+async def test_shell_prints_what_the_manual_says(block: Block, node: Shoald, tmp_path: Path) -> None:
+    await node.start()
+    text = block.text.replace(DEFAULT_URL, node.url)
+    script = f"set -eu -o pipefail; export SHOAL_URL={node.url}\n{text}"
+    assert_printed(block.expected_output, await output_of("bash", "-c", script, cwd=tmp_path))
 
 
 @asynccontextmanager
 async def running(script: str, cwd: Path) -> AsyncIterator[asyncio.StreamReader]:
-    """Run a script that ends by starting `shoald`, and give its standard output."""
+    """Run a script that ends by starting `shoald`, and yield its standard output."""
     script = re.sub(r"^shoald ", "exec shoald ", script, flags=re.MULTILINE)
     process = await asyncio.create_subprocess_exec(
         "bash", "-ec", script, cwd=cwd, stdout=PIPE, env=activated()
@@ -124,19 +124,19 @@ async def running(script: str, cwd: Path) -> AsyncIterator[asyncio.StreamReader]
         await process.communicate()
 
 
-async def test_a_board_accepts_the_token_that_was_made_before_it_started(tmp_path: Path) -> None:
+async def test_a_node_accepts_a_token_that_was_created_before_it_started(tmp_path: Path) -> None:
     address = f"127.0.0.1:{free_port()}"
     async with running(TITLED["listen"].text.replace("0.0.0.0:4589", address), tmp_path) as printed:
         token = (await printed.readline()).decode().strip()
         await printed.readuntil(b"shoald ready")
-        ask = ("curl", "-sS", f"http://{address}/v1/events")
-        assert "unauthorized" in await output_of(*ask, cwd=tmp_path)
-        assert '"events"' in await output_of(*ask, "-H", f"Authorization: Bearer {token}", cwd=tmp_path)
+        curl = ("curl", "-sS", f"http://{address}/v1/events")
+        assert "unauthorized" in await output_of(*curl, cwd=tmp_path)
+        assert '"events"' in await output_of(*curl, "-H", f"Authorization: Bearer {token}", cwd=tmp_path)
 
 
 @pytest.mark.soak
-async def test_three_boards_by_hand_become_a_cluster_with_a_subscription(tmp_path: Path) -> None:
-    """The boards have loopback addresses here, and seeds in place of multicast."""
+async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(tmp_path: Path) -> None:
+    """Here the nodes have loopback addresses, and use seeds instead of multicast."""
     port, peer_port = free_ports(2)
     peers = {number: f"127.0.0.1{number}:{peer_port}" for number in (1, 2, 3)}
     seeds = " ".join(f"--seed {peer}" for peer in peers.values())
@@ -156,32 +156,32 @@ async def test_three_boards_by_hand_become_a_cluster_with_a_subscription(tmp_pat
         for printed in [await stack.enter_async_context(running(script, tmp_path)) for script in scripts]:
             await printed.readuntil(b"shoald ready")
         await output_of("bash", "-ec", step("token"), cwd=tmp_path)
-        (healthy,) = TITLED["status"].promises
+        (healthy,) = TITLED["status"].expected_output
         status = ""
         deadline = time.monotonic() + PATIENCE_S
-        while (
-            healthy not in status or "warning: https://" in status
-        ):  # until every board answers with the token
+        # Wait until every node accepts the token.
+        while healthy not in status or "warning: https://" in status:
             assert "certificate" not in status
             assert time.monotonic() < deadline, status
             status = await output_of("bash", "-c", f"{step('status')}\ntrue", cwd=tmp_path)
-        assert_kept(
-            TITLED["client"].promises, await output_of(sys.executable, "-c", step("client"), cwd=tmp_path)
+        assert_printed(
+            TITLED["client"].expected_output,
+            await output_of(sys.executable, "-c", step("client"), cwd=tmp_path),
         )
 
 
 @needs_micropython
-async def test_readings_of_the_unix_port_reach_the_board(tmp_path: Path) -> None:
-    board = Shoald(tmp_path / "data", environ={"SHOAL_DISCOVERY_DEVICE_PORT": "0"})
+async def test_readings_of_the_unix_port_reach_the_node(tmp_path: Path) -> None:
+    node = Shoald(tmp_path / "data", environ={"SHOAL_DISCOVERY_DEVICE_PORT": "0"})
     try:
-        await board.start()
+        await node.start()
         for block in (TITLED["sensor"], TITLED["readings"]):
-            script = f"export SHOAL_URL={board.url}\n{block.text}"
+            script = f"export SHOAL_URL={node.url}\n{block.text}"
             # On a failure, `timeout` ends the whole process group, and so the device in the background too.
             command = ("timeout", str(PATIENCE_S // 2), "bash", "-ec", f"trap wait EXIT; {script}")
-            assert_kept(block.promises, await output_of(*command, cwd=tmp_path))
+            assert_printed(block.expected_output, await output_of(*command, cwd=tmp_path))
     finally:
-        await board.close()
+        await node.close()
 
 
 async def test_make_run_shows_readings_until_ctrl_c(tmp_path: Path) -> None:
@@ -212,6 +212,6 @@ async def test_make_run_shows_readings_until_ctrl_c(tmp_path: Path) -> None:
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     assert b"Traceback" not in err
-    shown = "...".join(TITLED["run"].promises).replace(":4589", f":{port}")
-    assert_kept([part for part in shown.split("...") if part], "".join(seen))
+    shown = "...".join(TITLED["run"].expected_output).replace(":4589", f":{port}")
+    assert_printed([part for part in shown.split("...") if part], "".join(seen))
     assert not [child for child in started if child.is_running()]

@@ -1,7 +1,7 @@
-"""`kill -9` of consumers and of the board: nothing acknowledged is missed, and no checkpoint runs ahead.
+"""`kill -9` of consumers and of the node: no acknowledged event is missed, and no checkpoint runs ahead.
 
-The consumer is `shoal subscribe --json`, its output a file: it acks what it has written, so that the files of all
-sessions tell what was processed before each ack.
+The consumer is `shoal subscribe --json` with its output in a file. It acks only what it has written, so the files
+of all sessions show what was processed before each ack.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SHOAL = (sys.executable, "-m", "shoal_host.cli")
 PATIENCE_S = 30
 ROUNDS = in_soak(8)
 STREAMS = ("attic", "cellar", "hall")
-# Whoever is killed counts as gone soon, and however often it happens, no event is to blame.
+# A killed consumer times out quickly, and no number of kills causes an event to be parked.
 OPTIONS = {
     "ack_timeout_ms": 1_000,
     "consumer_timeout_ms": 200,
@@ -43,21 +43,21 @@ Event = dict[str, Any]
 
 
 def _stored(event: Event) -> Event:
-    """What is stored of an event, without what is said of its delivery, and of its time only where that differs."""
+    """Return the stored fields of an event, without the delivery fields and the optional `clock_time`."""
     return {name: value for name, value in event.items() if name not in {"lease", "attempt", "clock_time"}}
 
 
 async def until(holds: Callable[[], bool], what: str) -> None:
-    """Look until it holds: another process is at work, there is nothing here to wait on."""
+    """Poll until the condition holds. It depends on another process, so there is no event to wait for."""
     deadline = time.monotonic() + PATIENCE_S
     while not holds():
-        assert time.monotonic() < deadline, f"in vain: {what}"
+        assert time.monotonic() < deadline, f"timed out: {what}"
         await asyncio.sleep(0.005)
 
 
 @dataclass
 class Session:
-    """One life of a consumer, and what it wrote."""
+    """One run of a consumer process, and its output."""
 
     process: Process
     out: Path
@@ -66,7 +66,7 @@ class Session:
     _events: list[Event] = field(default_factory=list)
 
     def events(self) -> list[Event]:
-        """All whole lines so far; a kill may tear the last one, which is not acked then."""
+        """Return the events of all complete lines. A kill may truncate the last line, whose event is not acked."""
         with self.out.open("rb") as file:
             file.seek(self._offset)
             whole, newline, _ = file.read().rpartition(b"\n")
@@ -75,7 +75,7 @@ class Session:
         return self._events
 
     async def end(self, number: signal.Signals) -> int:
-        """Send a signal; the result is the exit code."""
+        """Send a signal and return the exit code."""
         os.kill(self.process.pid, number)
         return await asyncio.wait_for(self.process.wait(), PATIENCE_S)
 
@@ -102,23 +102,23 @@ class Consumers:
         return self.sessions[-1]
 
     def seen(self) -> set[int]:
-        """Positions of all that was ever written."""
+        """Return the positions of all events that any consumer has written."""
         return {event["position"] for session in self.sessions for event in session.events()}
 
     def check(self, stored: list[Event]) -> None:
-        """What was seen against what is stored."""
+        """Compare the delivered events with the stored events."""
         wanted = {event["position"]: _stored(event) for event in stored if event["event_type"] == "wanted"}
         before: set[int] = set()
         for session in self.sessions:
             assert not session.err.read_text()
             for event in session.events():
-                assert _stored(event) == wanted.get(event["position"]), "it was not asked for, or is another"
+                assert _stored(event) == wanted.get(event["position"]), "unwanted or altered event"
             first = [event for event in session.events() if event["position"] not in before]
             _check_order(first)
             before |= {event["position"] for event in first}
 
     async def close(self) -> None:
-        """Leave no process behind."""
+        """Kill the consumers that are still running."""
         for session in self.sessions:
             if session.process.returncode is None:
                 session.process.kill()
@@ -132,11 +132,11 @@ def _check_order(events: list[Event]) -> None:
 
 
 @pytest.fixture
-async def board(tmp_path: Path) -> AsyncIterator[Shoald]:
-    board = Shoald(tmp_path / "data")
-    await board.start()
-    yield board
-    await board.close()
+async def node(tmp_path: Path) -> AsyncIterator[Shoald]:
+    node = Shoald(tmp_path / "data")
+    await node.start()
+    yield node
+    await node.close()
 
 
 @pytest.fixture
@@ -146,56 +146,54 @@ async def session() -> AsyncIterator[aiohttp.ClientSession]:
 
 
 @pytest.fixture
-async def consumers(
-    board: Shoald, session: aiohttp.ClientSession, tmp_path: Path
-) -> AsyncIterator[Consumers]:
-    """Of a subscription to the type `wanted`, which is there."""
+async def consumers(node: Shoald, session: aiohttp.ClientSession, tmp_path: Path) -> AsyncIterator[Consumers]:
+    """Create a subscription to the event type `wanted`, and yield its consumers."""
     definition = {"type": "event_type", "selector": "wanted", **OPTIONS}
-    async with session.put(f"{board.url}/v1/subscriptions/sub", json=definition) as answer:
-        assert answer.status == 201, await answer.text()
-    consumers = Consumers(board.url, tmp_path)
+    async with session.put(f"{node.url}/v1/subscriptions/sub", json=definition) as response:
+        assert response.status == 201, await response.text()
+    consumers = Consumers(node.url, tmp_path)
     yield consumers
     await consumers.close()
 
 
-async def stats(session: aiohttp.ClientSession, board: Shoald) -> Event:
-    async with session.get(f"{board.url}/v1/subscriptions/sub/stats") as answer:
-        document: Event = await answer.json()
-        assert answer.status == 200, document
+async def stats(session: aiohttp.ClientSession, node: Shoald) -> Event:
+    async with session.get(f"{node.url}/v1/subscriptions/sub/stats") as response:
+        document: Event = await response.json()
+        assert response.status == 200, document
         return document
 
 
-async def append(session: aiohttp.ClientSession, board: Shoald, stream_id: str, events: list[Event]) -> None:
-    async with session.post(f"{board.url}/v1/streams/{stream_id}", json={"events": events}) as answer:
-        assert answer.status == 201, await answer.text()
+async def append(session: aiohttp.ClientSession, node: Shoald, stream_id: str, events: list[Event]) -> None:
+    async with session.post(f"{node.url}/v1/streams/{stream_id}", json={"events": events}) as response:
+        assert response.status == 201, await response.text()
 
 
-async def check_checkpoint(session: aiohttp.ClientSession, board: Shoald, consumers: Consumers) -> int:
-    """Nothing at or before it that was not written first; the result is the checkpoint."""
-    checkpoint: int = (await stats(session, board))["checkpoint"]
+async def check_checkpoint(session: aiohttp.ClientSession, node: Shoald, consumers: Consumers) -> int:
+    """Check that every matching event up to the checkpoint was processed, and return the checkpoint."""
+    checkpoint: int = (await stats(session, node))["checkpoint"]
     settled = {
         event["position"]
-        for event in await all_events(session, board.url)
+        for event in await all_events(session, node.url)
         if event["event_type"] == "wanted" and event["position"] <= checkpoint
     }
     assert settled <= consumers.seen(), "the checkpoint is ahead of what was processed"
     return checkpoint
 
 
-async def check_end(session: aiohttp.ClientSession, board: Shoald, consumers: Consumers) -> list[Event]:
-    """Everything is delivered, the last consumer leaves by Ctrl-C, and everything is settled."""
-    stored = await all_events(session, board.url)
+async def check_end(session: aiohttp.ClientSession, node: Shoald, consumers: Consumers) -> list[Event]:
+    """Wait for all deliveries, stop the last consumer with Ctrl-C, and check that every event is acked."""
+    stored = await all_events(session, node.url)
     wanted = {event["position"] for event in stored if event["event_type"] == "wanted"}
     await until(lambda: wanted <= consumers.seen(), "all that is stored is delivered")
     assert await consumers.sessions[-1].end(signal.SIGINT) == 130
     consumers.check(stored)
-    now = await stats(session, board)
+    now = await stats(session, node)
     assert (now["checkpoint"] >= max(wanted), now["in_flight"], now["parked"]) == (True, 0, 0)
     return stored
 
 
 def an_event(number: int) -> Event:
-    """Two of three are wanted."""
+    """Return an event. Two out of three have the type `wanted`."""
     return {"event_type": "wanted" if number % 3 else "other", "data": {"n": number}}
 
 
@@ -204,56 +202,56 @@ def an_event(number: int) -> Event:
 
 @pytest.mark.soak
 async def test_consumers_killed_in_the_middle_miss_nothing(
-    board: Shoald, session: aiohttp.ClientSession, consumers: Consumers
+    node: Shoald, session: aiohttp.ClientSession, consumers: Consumers
 ) -> None:
-    chance = random.Random(FIRST_SEED + 5)
+    rng = random.Random(FIRST_SEED + 5)
     for at in range(30):
-        await append(session, board, STREAMS[at % 3], [an_event(300 * at + n) for n in range(300)])
+        await append(session, node, STREAMS[at % 3], [an_event(300 * at + n) for n in range(300)])
     checkpoint = 0
     for _ in range(ROUNDS):
-        enough = len(consumers.seen()) + chance.randrange(1, 400)
+        enough = len(consumers.seen()) + rng.randrange(1, 400)
         consumer = await consumers.start()
-        await until(lambda: len(consumers.seen()) >= enough, "a consumer goes on where the last one stopped")  # noqa: B023
+        await until(lambda: len(consumers.seen()) >= enough, "a consumer resumes where the last one stopped")  # noqa: B023
         assert await consumer.end(signal.SIGKILL) == -signal.SIGKILL
-        reached = await check_checkpoint(session, board, consumers)
+        reached = await check_checkpoint(session, node, consumers)
         assert reached >= checkpoint
         checkpoint = reached
-    assert 0 < checkpoint < 9_000, "they were killed in the middle"
+    assert 0 < checkpoint < 9_000, "the consumers must be killed before they finish"
     await consumers.start()
-    await check_end(session, board, consumers)
+    await check_end(session, node, consumers)
 
 
-async def test_a_killed_consumer_is_gone_at_once(
-    board: Shoald, session: aiohttp.ClientSession, consumers: Consumers
+async def test_a_killed_consumer_is_replaced_immediately(
+    node: Shoald, session: aiohttp.ClientSession, consumers: Consumers
 ) -> None:
-    """Whoever comes next would wait for an hour else."""
+    """Otherwise the next consumer would wait for an hour."""
     async with session.patch(
-        f"{board.url}/v1/subscriptions/sub",
+        f"{node.url}/v1/subscriptions/sub",
         json={"consumer_timeout_ms": 3_600_000, "ack_timeout_ms": 3_600_000},
-    ) as answer:
-        assert answer.status == 200, await answer.text()
-    await append(session, board, "hall", [an_event(1)])
+    ) as response:
+        assert response.status == 200, await response.text()
+    await append(session, node, "hall", [an_event(1)])
     first = await consumers.start()
-    await until(first.events, "the first one is active")
+    await until(first.events, "the first consumer is active")
     second = await consumers.start()
     async with asyncio.timeout(PATIENCE_S):
-        while len((await stats(session, board))["consumers"]) < 2:  # noqa: ASYNC110 - a board has no event
+        while len((await stats(session, node))["consumers"]) < 2:  # noqa: ASYNC110 - polls a process
             await asyncio.sleep(0.005)
-    await append(session, board, "hall", [an_event(2)])
-    await until(lambda: len(first.events()) == 2, "the first one is still active")
+    await append(session, node, "hall", [an_event(2)])
+    await until(lambda: len(first.events()) == 2, "the first consumer is still active")
     assert await first.end(signal.SIGKILL) == -signal.SIGKILL
-    await append(session, board, "hall", [an_event(4)])
+    await append(session, node, "hall", [an_event(4)])
     await until(
-        lambda: bool(second.events()) and second.events()[-1]["data"] == {"n": 4}, "the next one takes over"
+        lambda: bool(second.events()) and second.events()[-1]["data"] == {"n": 4}, "the standby takes over"
     )
 
 
-# --- the board is killed
+# --- the node is killed
 
 
 @dataclass
 class Writers:
-    """One writer for each stream, which goes on when the board is back, until `stop`."""
+    """One writer per stream. The writers continue across restarts of the node until `stop` is set."""
 
     url: str
     acknowledged: set[str] = field(default_factory=set)
@@ -268,29 +266,29 @@ class Writers:
             self.acknowledged.add(event["event_id"])
 
     async def _append(self, session: aiohttp.ClientSession, stream_id: str, event: Event) -> None:
-        """Again and again until it is answered; its id keeps it from being stored twice."""
+        """Retry until the append is acknowledged. The event's id prevents a duplicate."""
         url, body = f"{self.url}/v1/streams/{stream_id}", {"events": [event]}
         deadline = time.monotonic() + PATIENCE_S
         while time.monotonic() < deadline:
             with suppress(aiohttp.ClientError, OSError):
-                async with session.post(url, json=body) as answer:
-                    if answer.status in (200, 201):
+                async with session.post(url, json=body) as response:
+                    if response.status in (200, 201):
                         return
-                    assert answer.status == 503, await answer.text()
-            await asyncio.sleep(0.01)  # another process: there is nothing here to wait on
-        raise AssertionError(f"in vain: {event}")
+                    assert response.status == 503, await response.text()
+            await asyncio.sleep(0.01)  # polls, because the node is another process
+        raise AssertionError(f"timed out: {event}")
 
 
 @pytest.mark.soak
-async def test_a_board_killed_under_load_forgets_no_answered_ack_and_delivers_all(
-    board: Shoald, session: aiohttp.ClientSession, consumers: Consumers
+async def test_a_node_killed_under_load_keeps_confirmed_acks_and_delivers_every_event(
+    node: Shoald, session: aiohttp.ClientSession, consumers: Consumers
 ) -> None:
-    writers, chance = Writers(board.url), random.Random(FIRST_SEED + 6)
+    writers, rng = Writers(node.url), random.Random(FIRST_SEED + 6)
     writing = [asyncio.create_task(writers.write(session, stream_id)) for stream_id in STREAMS]
     await consumers.start()
     for _ in range(ROUNDS):
-        written = len(writers.acknowledged) + chance.randrange(50, 300)
-        seen = len(consumers.seen()) + chance.randrange(50, 300)
+        written = len(writers.acknowledged) + rng.randrange(50, 300)
+        seen = len(consumers.seen()) + rng.randrange(50, 300)
         await until(
             lambda: (
                 (len(writers.acknowledged) >= written and len(consumers.seen()) >= seen)  # noqa: B023
@@ -298,25 +296,25 @@ async def test_a_board_killed_under_load_forgets_no_answered_ack_and_delivers_al
             ),
             "events are appended and consumed",
         )
-        answered = (await stats(session, board))["checkpoint"]
-        await board.kill9()
-        await board.start()
-        assert await check_checkpoint(session, board, consumers) >= answered > 0
+        confirmed = (await stats(session, node))["checkpoint"]
+        await node.kill9()
+        await node.start()
+        assert await check_checkpoint(session, node, consumers) >= confirmed > 0
     writers.stop = True
     await asyncio.gather(*writing)
-    stored = await check_end(session, board, consumers)
+    stored = await check_end(session, node, consumers)
     ids = [event["event_id"] for event in stored]
     assert (set(ids), len(ids)) == (writers.acknowledged, len(writers.acknowledged))
-    assert len(consumers.sessions) == 1, "one consumer went on through all of it"
+    assert len(consumers.sessions) == 1, "one consumer must survive all restarts"
 
 
-# --- leaving
+# --- the consumer exits or loses its connection
 
 
-async def subscribing(board: Shoald, *arguments: str) -> tuple[Process, asyncio.StreamReader]:
-    """`shoal subscribe sub`, and what it prints."""
+async def subscribing(node: Shoald, *arguments: str) -> tuple[Process, asyncio.StreamReader]:
+    """Start `shoal subscribe sub`, and return the process and its standard output."""
     process = await asyncio.create_subprocess_exec(
-        *(*SHOAL, "subscribe", "sub", *arguments, "--url", board.url),
+        *(*SHOAL, "subscribe", "sub", *arguments, "--url", node.url),
         stdout=PIPE,
         stderr=PIPE,
         env=clean_environ(),
@@ -326,18 +324,18 @@ async def subscribing(board: Shoald, *arguments: str) -> tuple[Process, asyncio.
 
 
 @pytest.mark.parametrize(("number", "code"), quick_first([(signal.SIGINT, 130), (signal.SIGTERM, 0)]))
-async def test_ctrl_c_and_sigterm_give_back_what_is_leased(
-    board: Shoald, session: aiohttp.ClientSession, number: signal.Signals, code: int
+async def test_ctrl_c_and_sigterm_release_leased_events(
+    node: Shoald, session: aiohttp.ClientSession, number: signal.Signals, code: int
 ) -> None:
-    await append(session, board, "hall", [an_event(n) for n in range(3)])
-    process, printed = await subscribing(board, "hall", "--no-ack")
+    await append(session, node, "hall", [an_event(n) for n in range(3)])
+    process, printed = await subscribing(node, "hall", "--no-ack")
     for _ in range(3):
         await asyncio.wait_for(printed.readline(), PATIENCE_S)
-    assert (await stats(session, board))["in_flight"] == 3
+    assert (await stats(session, node))["in_flight"] == 3
     os.kill(process.pid, number)
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, out, err) == (code, b"", b"")
-    now = await stats(session, board)
+    now = await stats(session, node)
     assert (now["in_flight"], now["consumers"], now["checkpoint"]) == (0, [], 0)
 
 
@@ -345,41 +343,41 @@ SETTLING_NOTE = b"shoal: shown events are acknowledged; to only view them, use s
 
 
 @pytest.mark.soak
-async def test_a_lost_board_is_told_and_waited_for(board: Shoald, session: aiohttp.ClientSession) -> None:
-    await append(session, board, "hall", [an_event(0)])
-    process, printed = await subscribing(board, "--all", "--count", "2")
+async def test_the_consumer_reports_a_lost_connection_and_reconnects(
+    node: Shoald, session: aiohttp.ClientSession
+) -> None:
+    await append(session, node, "hall", [an_event(0)])
+    process, printed = await subscribing(node, "--all", "--count", "2")
     assert process.stderr is not None
     await asyncio.wait_for(printed.readline(), PATIENCE_S)
-    await until_settled(session, board)
+    await until_acknowledged(session, node)
     assert await asyncio.wait_for(process.stderr.readline(), PATIENCE_S) == SETTLING_NOTE
-    await board.kill9()
+    await node.kill9()
     lost = await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
     assert lost.startswith(b"shoal: lost the connection to the node, waiting for it: ")
-    await board.start()
-    await append(session, board, "hall", [an_event(1)])
+    await node.start()
+    await append(session, node, "hall", [an_event(1)])
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, b"hall@1" in out) == (0, True)
     assert err == b"shoal: reconnected to the node, nothing was missed\n"
 
 
-async def until_settled(session: aiohttp.ClientSession, board: Shoald) -> None:
-    """Until the ack of what was delivered is answered too."""
+async def until_acknowledged(session: aiohttp.ClientSession, node: Shoald) -> None:
+    """Wait until the node has recorded the ack of the delivered event."""
     async with asyncio.timeout(PATIENCE_S):
-        while (await stats(session, board))["checkpoint"] == 0:  # noqa: ASYNC110 - a board has no event
+        while (await stats(session, node))["checkpoint"] == 0:  # noqa: ASYNC110 - polls a process
             await asyncio.sleep(0.005)
 
 
 @pytest.mark.soak
-async def test_a_reader_that_has_seen_enough_ends_it_quietly(
-    board: Shoald, session: aiohttp.ClientSession
-) -> None:
-    await append(session, board, "hall", [{"event_type": "wanted", "data": "x" * 4_000}] * 200)
-    command = f"{' '.join(SHOAL)} subscribe sub hall --url {board.url} | head -n 1; exit ${{PIPESTATUS[0]}}"
+async def test_a_closed_pipe_ends_the_consumer_quietly(node: Shoald, session: aiohttp.ClientSession) -> None:
+    await append(session, node, "hall", [{"event_type": "wanted", "data": "x" * 4_000}] * 200)
+    command = f"{' '.join(SHOAL)} subscribe sub hall --url {node.url} | head -n 1; exit ${{PIPESTATUS[0]}}"
     process = await asyncio.create_subprocess_exec(
         "bash", "-c", command, stdout=PIPE, stderr=PIPE, env=clean_environ()
     )
     out, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
     assert (process.returncode, out.count(b"\n"), err) == (0, 1, SETTLING_NOTE)
-    now = await stats(session, board)
-    # What was written and not read any more lay in the pipe: 64 KiB, 16 of these events; and `head` takes a few.
+    now = await stats(session, node)
+    # Events left unread in the pipe are acked too. Its 64 KiB hold 16 of them, and `head` reads a few more.
     assert (1 <= now["checkpoint"] <= 40, now["in_flight"]) == (True, 0)

@@ -1,4 +1,4 @@
-"""`shoal up --nodes 3`: three real boards that lose nothing and go on, whichever of them is killed."""
+"""`shoal up --nodes 3`: three real nodes lose nothing and stay available when any one of them is killed."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from shoal_host.local.cluster_layout import free_ports
 from tests.support.processes.shoald import PATIENCE_S, clean_environ, family, gone, line_of, number, up
 from tests.support.simulation.seeds import quick_first
 
-GOES_ON_S = 2.0
+MAX_OUTAGE_S = 2.0
 
 
 def free_block() -> str:
-    """An address whose port and the two above are free, and so are those of the peers."""
+    """Return an address from which three consecutive client ports and their peer ports are free."""
     while True:
         (port,) = free_ports(1)
         taken = {connection.laddr.port for connection in psutil.net_connections("tcp") if connection.laddr}
@@ -38,7 +38,7 @@ def free_block() -> str:
 
 
 class Cluster:
-    """Three boards of `shoal up --json`, as a client sees them."""
+    """The three nodes of `shoal up --json`, as a client sees them."""
 
     def __init__(self, process: Process, nodes: list[dict[str, Any]], session: aiohttp.ClientSession) -> None:
         self.process = process
@@ -47,30 +47,30 @@ class Cluster:
         self.acknowledged: list[str] = []
 
     async def append(self, node: dict[str, Any], event_id: str) -> bool:
-        """One event at one board; whether it was acknowledged."""
+        """Append one event at one node, and return whether it was acknowledged."""
         body = [{"event_type": "said", "data": {"text": event_id}, "event_id": event_id}]
         with suppress(aiohttp.ClientError, TimeoutError):
-            async with self.session.post(f"{node['url']}/v1/streams/greetings", json=body) as answer:
-                if answer.status == 201:
+            async with self.session.post(f"{node['url']}/v1/streams/greetings", json=body) as response:
+                if response.status == 201:
                     self.acknowledged.append(event_id)
                     return True
         return False
 
-    async def kept(self, node: dict[str, Any]) -> list[str]:
-        """The ids of all events, as one board has them now."""
+    async def stored(self, node: dict[str, Any]) -> list[str]:
+        """Return the ids of all events, read from one node."""
         found: list[str] = []
         while True:
             query = f"from={len(found)}&limit=500&consistency=linearizable"
-            async with self.session.get(f"{node['url']}/v1/streams/greetings?{query}") as answer:
-                page = await answer.json()
-            assert answer.status == 200, page
+            async with self.session.get(f"{node['url']}/v1/streams/greetings?{query}") as response:
+                page = await response.json()
+            assert response.status == 200, page
             found += [event["event_id"] for event in page["events"]]
             if len(found) > page["version"]:
                 return found
 
     async def role(self, node: dict[str, Any]) -> str:
-        async with self.session.get(f"{node['url']}/v1/info") as answer:
-            role: str = (await answer.json())["node"]["role"]
+        async with self.session.get(f"{node['url']}/v1/info") as response:
+            role: str = (await response.json())["node"]["role"]
             return role
 
     async def leader(self) -> dict[str, Any]:
@@ -89,28 +89,30 @@ async def cluster(data_dir: Path, listen: str) -> AsyncIterator[Cluster]:
 
 
 @pytest.mark.soak
-async def test_a_frozen_board_is_soon_shown_as_away_by_leader_and_follower(tmp_path: Path) -> None:
-    async with cluster(tmp_path / "data", free_block()) as boards:
-        leader = await boards.leader()
-        follower, frozen = (node for node in boards.nodes if node is not leader)
+async def test_leader_and_follower_soon_show_a_frozen_node_as_unreachable(tmp_path: Path) -> None:
+    async with cluster(tmp_path / "data", free_block()) as running:
+        leader = await running.leader()
+        follower, frozen = (node for node in running.nodes if node is not leader)
 
-        async def until_away(expected: list[str]) -> None:
+        async def until_unreachable(expected: list[str]) -> None:
             for node in (leader, follower):
-                away = None
-                while away != expected:
-                    async with boards.session.get(f"{node['url']}/v1/cluster") as answer:
-                        away = [each["id"] for each in (await answer.json())["members"] if not each["alive"]]
+                unreachable = None
+                while unreachable != expected:
+                    async with running.session.get(f"{node['url']}/v1/cluster") as response:
+                        unreachable = [
+                            each["id"] for each in (await response.json())["members"] if not each["alive"]
+                        ]
 
-        await asyncio.wait_for(until_away([]), PATIENCE_S)
+        await asyncio.wait_for(until_unreachable([]), PATIENCE_S)
         os.kill(frozen["pid"], signal.SIGSTOP)
-        await asyncio.wait_for(until_away([frozen["id"]]), 2)
+        await asyncio.wait_for(until_unreachable([frozen["id"]]), 2)
         os.kill(frozen["pid"], signal.SIGCONT)
-        await asyncio.wait_for(until_away([]), 2)
+        await asyncio.wait_for(until_unreachable([]), 2)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("nodes", ["1", "3"])
-async def test_the_page_is_named_first_and_opened(
+async def test_the_url_of_the_page_is_printed_first_and_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: str
 ) -> None:
     """The browser is a command that does not end before the test has seen a reading."""
@@ -124,46 +126,46 @@ async def test_the_page_is_named_first_and_opened(
 
 
 @pytest.mark.soak
-async def test_three_boards_are_one_store_and_the_same_command_brings_it_back(tmp_path: Path) -> None:
+async def test_three_nodes_share_one_store_and_keep_it_across_restarts(tmp_path: Path) -> None:
     listen = free_block()
-    async with cluster(tmp_path / "data", listen) as boards:
-        assert [node["id"] for node in boards.nodes] == ["n1", "n2", "n3"]
-        assert boards.nodes[0]["url"] == f"http://{listen}"
-        for node in boards.nodes:  # at once, on any: what is announced can be used
-            assert await boards.append(node, f"from {node['id']}")
-        for node in boards.nodes:
-            assert await boards.kept(node) == ["from n1", "from n2", "from n3"]
-        everybody = family(boards.process)
-        assert len(everybody) == 4
-        os.killpg(boards.process.pid, signal.SIGINT)  # as a terminal does
-        assert await asyncio.wait_for(boards.process.wait(), PATIENCE_S) == 0
-        await gone(everybody)
-    async with cluster(tmp_path / "data", listen) as boards:
-        for node in boards.nodes:
-            assert await boards.kept(node) == ["from n1", "from n2", "from n3"]
-        for node in boards.nodes:
-            assert await boards.append(node, f"again {node['id']}")
-        for process in family(boards.process)[1:]:
+    async with cluster(tmp_path / "data", listen) as running:
+        assert [node["id"] for node in running.nodes] == ["n1", "n2", "n3"]
+        assert running.nodes[0]["url"] == f"http://{listen}"
+        for node in running.nodes:  # every node accepts appends as soon as it is announced
+            assert await running.append(node, f"from {node['id']}")
+        for node in running.nodes:
+            assert await running.stored(node) == ["from n1", "from n2", "from n3"]
+        processes = family(running.process)
+        assert len(processes) == 4
+        os.killpg(running.process.pid, signal.SIGINT)  # as a terminal does
+        assert await asyncio.wait_for(running.process.wait(), PATIENCE_S) == 0
+        await gone(processes)
+    async with cluster(tmp_path / "data", listen) as running:
+        for node in running.nodes:
+            assert await running.stored(node) == ["from n1", "from n2", "from n3"]
+        for node in running.nodes:
+            assert await running.append(node, f"again {node['id']}")
+        for process in family(running.process)[1:]:
             process.kill()
-        boards.process.kill()
-        await boards.process.wait()
-    async with cluster(tmp_path / "data", listen) as boards:
-        for node in boards.nodes:
-            assert (await boards.kept(node))[3:] == ["again n1", "again n2", "again n3"]
+        running.process.kill()
+        await running.process.wait()
+    async with cluster(tmp_path / "data", listen) as running:
+        for node in running.nodes:
+            assert (await running.stored(node))[3:] == ["again n1", "again n2", "again n3"]
 
 
 @pytest.mark.soak
-async def test_boards_that_have_tokens_are_announced_too(tmp_path: Path) -> None:
+async def test_nodes_that_have_tokens_are_announced_too(tmp_path: Path) -> None:
     await asyncio.to_thread(TokenFile(tmp_path / "data" / "n1").add, "admin", name="mine")
-    async with cluster(tmp_path / "data", free_block()) as boards:
-        assert [node["id"] for node in boards.nodes] == ["n1", "n2", "n3"]
+    async with cluster(tmp_path / "data", free_block()) as running:
+        assert [node["id"] for node in running.nodes] == ["n1", "n2", "n3"]
 
 
 @pytest.mark.soak
-async def test_the_killed_leader_loses_nothing_and_stops_nothing(tmp_path: Path) -> None:
-    async with cluster(tmp_path / "data", free_block()) as boards:
-        leader = await boards.leader()
-        others = [node for node in boards.nodes if node is not leader]
+async def test_killing_the_leader_loses_nothing_and_appends_continue(tmp_path: Path) -> None:
+    async with cluster(tmp_path / "data", free_block()) as running:
+        leader = await running.leader()
+        others = [node for node in running.nodes if node is not leader]
         done = asyncio.Event()
         acks: asyncio.Queue[float] = asyncio.Queue()
 
@@ -171,7 +173,7 @@ async def test_the_killed_leader_loses_nothing_and_stops_nothing(tmp_path: Path)
             count = 0
             while not done.is_set():
                 count += 1
-                if await boards.append(node, f"{node['id']}-{count}"):
+                if await running.append(node, f"{node['id']}-{count}"):
                     acks.put_nowait(time.monotonic())
 
         async def next_acks(count: int) -> list[float]:
@@ -186,25 +188,25 @@ async def test_the_killed_leader_loses_nothing_and_stops_nothing(tmp_path: Path)
         done.set()
         await asyncio.gather(*writers)
         assert acks_s[-1] > killed_s
-        assert max(later - earlier for earlier, later in pairwise(acks_s)) < GOES_ON_S
-        kept = [await boards.kept(node) for node in others]
-        assert kept[0] == kept[1]
-        assert not set(boards.acknowledged) - set(kept[0])
-        assert len(set(kept[0])) == len(kept[0])
-        assert {await boards.role(node) for node in others} == {"leader", "follower"}
-        boards.process.send_signal(signal.SIGINT)
-        assert await asyncio.wait_for(boards.process.wait(), PATIENCE_S) == 0
+        assert max(later - earlier for earlier, later in pairwise(acks_s)) < MAX_OUTAGE_S
+        stored = [await running.stored(node) for node in others]
+        assert stored[0] == stored[1]
+        assert not set(running.acknowledged) - set(stored[0])
+        assert len(set(stored[0])) == len(stored[0])
+        assert {await running.role(node) for node in others} == {"leader", "follower"}
+        running.process.send_signal(signal.SIGINT)
+        assert await asyncio.wait_for(running.process.wait(), PATIENCE_S) == 0
 
 
 class Terminal:
-    """`shoal up --nodes 3` at a terminal: what it shows, and keys."""
+    """`shoal up --nodes 3` in a terminal, with access to its output and its keyboard."""
 
     def __init__(self, process: Process, keys: int) -> None:
         self.process = process
         self._keys = keys
 
     async def shows(self, *parts: str) -> str:
-        """The next line that has one of these in it."""
+        """Return the next line that contains any of the parts."""
         assert self.process.stdout is not None
         async with asyncio.timeout(PATIENCE_S):
             while line := (await self.process.stdout.readline()).decode():
@@ -242,8 +244,8 @@ async def terminal(data_dir: Path, *options: str) -> AsyncIterator[Terminal]:
 
 
 @pytest.mark.soak
-async def test_a_person_kills_boards_and_starts_them_and_the_readings_go_on(tmp_path: Path) -> None:
-    """Also after the first token was made: agent, readings and "leads now" go on with tokens made for them."""
+async def test_readings_continue_while_keys_kill_and_restart_nodes(tmp_path: Path) -> None:
+    """After the first token is created, the agent and the display continue with tokens of their own."""
     async with terminal(tmp_path / "data", "--agent", "--interval", "0.2") as screen:
         assert screen.process.stderr is not None
         assert b"starting 3 nodes" in await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
@@ -252,8 +254,8 @@ async def test_a_person_kills_boards_and_starts_them_and_the_readings_go_on(tmp_
         assert "k2 and Enter kill node 2" in await screen.shows("k2")
         await screen.shows("cpu")
         await asyncio.to_thread(TokenFile(tmp_path / "data" / "n1").add, "admin", name="mine")
-        said = await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
-        assert b"the agent continues with its own token" in said
+        message = await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
+        assert b"the agent continues with its own token" in message
         seen = number(await screen.shows("cpu"))
         screen.types(f"k{leader[1:]}")
         await screen.shows(f"{leader} was killed and stays down")
@@ -263,30 +265,30 @@ async def test_a_person_kills_boards_and_starts_them_and_the_readings_go_on(tmp_
         screen.types(f"s{leader[1:]}")
         await screen.shows(f"{leader} is back")
         seen = number(await screen.shows("cpu"))
-        screen.types("k1")  # the one the agent prefers
+        screen.types("k1")  # the node that the agent prefers
         await screen.shows("n1 was killed and stays down")
         for _ in range(5):
             assert (seen := seen + 1) <= number(await screen.shows("cpu"))
-        everybody = family(screen.process)
+        processes = family(screen.process)
         screen.process.send_signal(signal.SIGINT)
         assert await asyncio.wait_for(screen.process.wait(), PATIENCE_S) == 0
-        await gone(everybody)
+        await gone(processes)
 
 
-async def test_ctrl_c_while_they_start_leaves_nothing_behind(tmp_path: Path) -> None:
+async def test_ctrl_c_during_startup_leaves_no_process_behind(tmp_path: Path) -> None:
     async with up(tmp_path / "data", "--nodes", "3", listen=free_block()) as process:
         assert process.stderr is not None
         await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
         async with asyncio.timeout(PATIENCE_S):
-            while len(everybody := family(process)) < 4:  # noqa: ASYNC110 - a child's start is told to nobody
+            while len(processes := family(process)) < 4:  # noqa: ASYNC110 - polls for child processes
                 await asyncio.sleep(0)
         process.send_signal(signal.SIGINT)
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
-        await gone(everybody)
+        await gone(processes)
 
 
 @pytest.mark.parametrize(
-    ("first", "then", "said"),
+    ("first", "then", "message"),
     quick_first(
         [
             ([], ["--nodes", "3"], b"holds a single node"),
@@ -295,8 +297,8 @@ async def test_ctrl_c_while_they_start_leaves_nothing_behind(tmp_path: Path) -> 
         ]
     ),
 )
-async def test_a_directory_of_other_boards_is_refused(
-    tmp_path: Path, first: list[str], then: list[str], said: bytes
+async def test_a_directory_with_another_number_of_nodes_is_refused(
+    tmp_path: Path, first: list[str], then: list[str], message: bytes
 ) -> None:
     listen = free_block()
     async with up(tmp_path / "data", *first, "--json", listen=listen) as process:
@@ -305,7 +307,7 @@ async def test_a_directory_of_other_boards_is_refused(
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
     async with up(tmp_path / "data", *then, listen=listen) as process:
         _, errors = await asyncio.wait_for(process.communicate(), PATIENCE_S)
-        assert said in errors
+        assert message in errors
         assert process.returncode == 2
 
 

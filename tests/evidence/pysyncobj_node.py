@@ -1,7 +1,7 @@
 """One node of an unmodified pysyncobj cluster: `pysyncobj_node.py DIRECTORY DUMPS OWN_ADDRESS OTHER_ADDRESS...`.
 
-Commands come as lines of JSON on stdin, each is answered by one on stdout: `["add", FIRST, COUNT]` gives the
-numbers that pysyncobj acknowledged, `["state"]` the numbers applied here and what is known of the log.
+Each line of JSON on stdin is a command and gets one response line on stdout. `["add", FIRST, COUNT]` returns the
+numbers that pysyncobj acknowledged. `["state"]` returns the numbers applied here and the status of the log.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _WAIT_S = 20
 
 
 class SlowToPickle:
-    """Part of the state; in the process that pysyncobj forks for a dump it holds pickling until told to go on.
+    """A part of the state that blocks pickling in pysyncobj's forked dump process until the test releases it.
 
     Stands in for a state so large that its dump is still being written when the node is killed.
     """
@@ -46,7 +46,7 @@ class Numbers(SyncObj):
             **({"fullDumpFile": str(directory / "dump")} if dumps else {}),
         )
         super().__init__(own, others, conf)
-        # Its thread already runs and may have loaded the dump: what it brought is kept.
+        # The thread of SyncObj is already running and may have loaded the dump, so keep any loaded numbers.
         self.numbers: list[int] = self.__dict__.setdefault("numbers", [])
         if dumps:
             self.slow = SlowToPickle(directory)
@@ -60,17 +60,17 @@ def main(directory: str, dumps: str, own: str, *others: str) -> None:
     node = Numbers(Path(directory), own, list(others), dumps=dumps == "dumps")
     for line in sys.stdin:
         command, *arguments = json.loads(line)
-        answer = _add(node, *arguments) if command == "add" else _state(node)
-        sys.stdout.write(json.dumps(answer) + "\n")
+        response = _add(node, *arguments) if command == "add" else _state(node)
+        sys.stdout.write(json.dumps(response) + "\n")
         sys.stdout.flush()
 
 
 def _add(node: Numbers, first: int, count: int) -> list[int]:
-    """Submit all at once; those whose callback said SUCCESS."""
-    answers: queue.SimpleQueue[tuple[int, int]] = queue.SimpleQueue()
+    """Submit all numbers at once, and return those whose callback reported SUCCESS."""
+    results: queue.SimpleQueue[tuple[int, int]] = queue.SimpleQueue()
     for number in range(first, first + count):
-        node.add(number, callback=lambda _, reason, number=number: answers.put((number, reason)))
-    found = [answers.get(timeout=_WAIT_S) for _ in range(count)]
+        node.add(number, callback=lambda _, reason, number=number: results.put((number, reason)))
+    found = [results.get(timeout=_WAIT_S) for _ in range(count)]
     return sorted(number for number, reason in found if reason == FAIL_REASON.SUCCESS)
 
 
@@ -79,7 +79,7 @@ def _state(node: Numbers) -> dict[str, Any]:
     return {
         "numbers": list(node.numbers),
         "entries": status["log_len"],
-        "first_index": node._SyncObj__raftLog[0][1],  # no public name tells it
+        "first_index": node._SyncObj__raftLog[0][1],  # there is no public accessor
         "committed": status["commit_idx"],
     }
 

@@ -1,7 +1,7 @@
-"""Why consensus is written here: pysyncobj loses acknowledged commands. `docs/design/raft.md` draws on this.
+"""Evidence for `docs/design/raft.md`: shoal has its own Raft because pysyncobj loses acknowledged commands.
 
-Three real processes on loopback, pysyncobj unmodified, options from its documentation, `kill -9`, no disk fails. A
-version that passes one of these scenarios fails the test: then the document has to be written anew.
+Three processes run unmodified pysyncobj on loopback with documented options. They get `kill -9`, and no disk fails.
+If a version of pysyncobj stops losing commands, these tests fail and the document must be updated.
 """
 
 from __future__ import annotations
@@ -53,22 +53,22 @@ class Node:
             bufsize=1,
         )
 
-    def ask(self, *command: object) -> dict | list:
+    def request(self, *command: object) -> dict | list:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._process.stdin.write(json.dumps(command) + "\n")
         return json.loads(self._process.stdout.readline())
 
     def kill(self) -> None:
-        """SIGKILL for this process, not for what it forked: so does the OOM killer."""
+        """Send SIGKILL to this process but not to its children, as the OOM killer does."""
         self._process.kill()
         with self._process:
             pass
 
     def applied(self) -> set[int]:
-        """All that the cluster had committed when this was called, as this node has it."""
-        until(lambda: self.ask("add", BARRIER, 1) == [BARRIER])
-        return {number for number in self.ask("state")["numbers"] if number < BARRIER}
+        """Wait until this node has applied everything committed so far, and return the applied numbers."""
+        until(lambda: self.request("add", BARRIER, 1) == [BARRIER])
+        return {number for number in self.request("state")["numbers"] if number < BARRIER}
 
     def finish_dump(self) -> None:
         """Let the forked process write its dump, and wait until it is gone."""
@@ -85,7 +85,7 @@ class Node:
 
 
 def is_ours(pid: int) -> bool:
-    """Whether a node has this id: a process that ended has no command line, whoever reaps it."""
+    """Return whether the pid belongs to a node. An ended process has no command line, even before it is reaped."""
     try:
         return str(NODE).encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
     except FileNotFoundError:
@@ -95,7 +95,7 @@ def is_ours(pid: int) -> bool:
 def until(holds: Callable[[], bool]) -> None:
     deadline = time.monotonic() + _WAIT_S
     while not holds():
-        assert time.monotonic() < deadline, "waited in vain"
+        assert time.monotonic() < deadline, "timed out"
         os.sched_yield()
 
 
@@ -136,32 +136,32 @@ def kill_all_and_start_again(nodes: list[Node]) -> None:
 @pytest.mark.parametrize("dumps", [False], indirect=True)
 def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(nodes: list[Node]) -> None:
     """`journalFile` alone: compaction moves the journal's entries into a snapshot that is in memory only."""
-    acked = set(nodes[0].ask("add", 0, 3 * COMPACT_AT))
+    acked = set(nodes[0].request("add", 0, 3 * COMPACT_AT))
     assert len(acked) > COMPACT_AT
     for node in nodes:
         assert node.applied() >= acked
-        until(lambda node=node: node.ask("state")["entries"] < COMPACT_AT)
-    committed = nodes[0].ask("state")["committed"]
+        until(lambda node=node: node.request("state")["entries"] < COMPACT_AT)
+    committed = nodes[0].request("state")["committed"]
     kill_all_and_start_again(nodes)
     for node in nodes:
-        # The new leader's own entry is committed: the cluster takes what it has for everything.
-        until(lambda node=node: node.ask("state")["committed"] > committed)
-        state = node.ask("state")
+        # Once the new leader's own entry is committed, the cluster considers its state complete.
+        until(lambda node=node: node.request("state")["committed"] > committed)
+        state = node.request("state")
         assert state["numbers"] == []
-        assert state["first_index"] > COMPACT_AT  # and nothing before it is on any disk
+        assert state["first_index"] > COMPACT_AT  # and no disk has the earlier entries
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("dumps", [True], indirect=True)
 def test_with_both_files_a_kill_during_a_dump_loses_what_was_acknowledged(nodes: list[Node]) -> None:
-    """A forked dump that outlives its node is renamed ahead of the journal, which is then thrown away at start."""
-    before = set(nodes[0].ask("add", 0, COMPACT_AT - 50))
+    """A forked dump finishes after its node is killed, and the next start then discards the journal."""
+    before = set(nodes[0].request("add", 0, COMPACT_AT - 50))
     for node in nodes:
         assert node.applied() >= before
-    nodes[0].ask("add", COMPACT_AT, 100)
+    nodes[0].request("add", COMPACT_AT, 100)
     for node in nodes:
         until((node.directory / "dumping").exists)
-    after = set(nodes[0].ask("add", 2 * COMPACT_AT, 400))
+    after = set(nodes[0].request("add", 2 * COMPACT_AT, 400))
     assert after
     for node in nodes:
         node.kill()
@@ -170,22 +170,22 @@ def test_with_both_files_a_kill_during_a_dump_loses_what_was_acknowledged(nodes:
     for node in nodes:
         node.start()
     for node in nodes:
-        there = node.applied()
-        assert there >= before  # the dump is good
-        assert there.isdisjoint(after)
+        applied = node.applied()
+        assert applied >= before  # the dump is good
+        assert applied.isdisjoint(after)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("dumps", [True], indirect=True)
 def test_without_a_compaction_the_same_kill_loses_nothing(nodes: list[Node]) -> None:
-    """What is seen above is not made by this file."""
-    acked = set(nodes[0].ask("add", 0, COMPACT_AT - 50))
+    """A control: the losses in the other tests are not caused by the test harness."""
+    acked = set(nodes[0].request("add", 0, COMPACT_AT - 50))
     assert acked
     kill_all_and_start_again(nodes)
     for node in nodes:
         assert node.applied() >= acked
 
 
-def test_the_document_speaks_of_the_version_that_is_tried_here() -> None:
+def test_the_document_names_the_tested_version() -> None:
     version = importlib.metadata.version("pysyncobj")
     assert re.search(rf"\bpysyncobj {re.escape(version)}\b", PAGE.read_text())

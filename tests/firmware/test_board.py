@@ -1,4 +1,4 @@
-"""The life of one card in the emulator. Booting is slow, so the tests share the board; the last one ruins it."""
+"""One card in the emulator, from its first boot. Booting is slow, so the tests share a board. The last one ruins it."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ def test_no_acknowledged_event_is_lost_when_the_power_is_cut(board: EmulatedBoar
         appending = pool.submit(append)
         until(lambda: len(acknowledged) > 100 or appending.done())
         board.machine.cut_power()
-        # A power cut may also damage a block, and the board has to boot with the copies of these two.
+        # A power cut may also damage a block, so the board must boot from the second copies of these two.
         for name in ("environment", "provisioning"):
             CardFile(board.card).write(LAYOUT.blocks[name].offset + 20, b"damage")
         started_s = time.monotonic()
@@ -128,11 +128,11 @@ def test_a_full_card_is_reported_and_can_be_read(board: EmulatedBoard) -> None:
     until(lambda: board.status().data == "ok")
 
 
-def test_a_damaged_data_partition_is_not_formatted_and_the_board_says_so(board: EmulatedBoard) -> None:
+def test_a_damaged_data_partition_is_reported_and_not_formatted(board: EmulatedBoard) -> None:
     board.machine.cut_power()
     card, damage = CardFile(board.card), b"damage" * 1000
     card.write(LAYOUT.data.offset, damage)
-    UBootSelector(card, LAYOUT).confirm("B")  # which is empty, as if its kernel had been destroyed too
+    UBootSelector(card, LAYOUT).confirm("B")  # slot B is empty, as if its kernel had been destroyed too
     board.power_on()
     board.expect("The other slot is damaged")
     board.expect("The data partition cannot be mounted")

@@ -1,4 +1,4 @@
-"""Keys and bundles of small images, with RAUC as the judge of signatures."""
+"""Keys and bundles of small images. RAUC verifies the signatures."""
 
 from __future__ import annotations
 

@@ -98,8 +98,8 @@ def test_a_single_board_grows_by_a_join_token_that_is_used_once(image: Path, sta
     made = shoal("provision", "a.img", "barn.toml")
     boot(stack, "a")
     Path("join").write_text(shoal("ca", "join-tokens", "create")["token"])
-    desk = f"127.0.0.1:{ports[4]}"
-    stack.callback(stack.enter_context(subprocess.Popen([SHOAL, "ca", "serve", "--listen", desk])).kill)
+    ca_address = f"127.0.0.1:{ports[4]}"
+    stack.callback(stack.enter_context(subprocess.Popen([SHOAL, "ca", "serve", "--listen", ca_address])).kill)
     describe([ports[4], ports[1]], ("b", ports[2], ports[3]), extra='join_token_file = "join"')
     joined = shoal("flash", image, "b.img", "--provision", "barn.toml")
     boot(stack, "b")
@@ -124,7 +124,7 @@ def test_the_example_of_the_manual_works(image: Path) -> None:
     assert "not a shoal image" in run("flash", "barn.toml", "x.img").output
 
 
-def test_a_used_device_is_overwritten_after_two_questions(image: Path, stack) -> None:
+def test_a_used_device_is_overwritten_after_two_confirmations(image: Path, stack) -> None:
     if not os.access("/dev/loop-control", os.W_OK):
         pytest.skip("making a loop device needs root")
     card = CardFile(Path("used"))
@@ -139,11 +139,11 @@ def test_a_used_device_is_overwritten_after_two_questions(image: Path, stack) ->
     for area in LAYOUT.areas.values():
         assert card.read(area.offset, 4096) == CardFile(image).read(area.offset, 4096)
     Path("f").touch()
-    said = run(
+    output = run(
         "flash", str(image), device, "--provision=f", "--count=2", "--yes", "--any-disk", stdin="\n"
     ).output
-    assert "has just been written" in said
-    assert "--node-id shoal-2" in said
+    assert "has just been written" in output
+    assert "--node-id shoal-2" in output
     assert shoal("provision", device)["node_id"] == "shoal-1"
 
 

@@ -56,7 +56,7 @@ def card(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("steps", range(4))
-def test_an_interrupted_first_boot_is_repeated_and_a_finished_one_never(card: Path, steps: int) -> None:
+def test_a_first_boot_is_repeated_only_if_it_was_interrupted(card: Path, steps: int) -> None:
     with pytest.raises(PowerCut):
         FakeBoard(card, steps).boot()
     assert "No errors detected" in run("sfdisk", "--verify", card)
@@ -83,7 +83,7 @@ def test_nothing_is_written_to_a_card_that_is_too_small_or_has_a_damaged_table(c
         FakeBoard(card, steps=0).boot()
 
 
-def test_a_file_system_that_cannot_be_repaired_is_only_read(card: Path) -> None:
+def test_a_file_system_that_cannot_be_repaired_is_mounted_read_only(card: Path) -> None:
     board = FakeBoard(card, exit_code=4)
     mount(LAYOUT.data, Path("/data"), board)
     assert [command[-1].split(",")[0] for command in board.commands if command[0] == "mount"] == ["ro"]

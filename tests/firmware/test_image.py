@@ -21,11 +21,11 @@ from tests.support.processes.emulated_board import EmulatedBoard, shoal_command
 def test_the_same_inputs_give_the_same_image(image: Path, tmp_path: Path, figure) -> None:
     started_s = time.monotonic()
     options = ("--board", "qemu-virt-arm64", "--version", "1", "--output", tmp_path / "my cards/again.img")
-    said = shoal_command(
+    output = shoal_command(
         "image", "build", *options, cwd=image.parent, umask=0o077, env=os.environ | {"TZ": "JST-9"}
     )
     figure(f"build with a warm cache: {time.monotonic() - started_s:.0f} s")
-    assert f"SHA-256  {sha256_of(image)}" in said
+    assert f"SHA-256  {sha256_of(image)}" in output
 
 
 def test_the_sbom_lists_what_is_in_the_image_and_nothing_else(image: Path) -> None:
@@ -35,7 +35,7 @@ def test_the_sbom_lists_what_is_in_the_image_and_nothing_else(image: Path) -> No
     assert not {"perl", "systemd", "raspi-firmware"} & names
 
 
-def test_damaged_truncated_and_foreign_images_are_named_as_such(image: Path, tmp_path: Path) -> None:
+def test_damaged_truncated_and_foreign_images_are_reported(image: Path, tmp_path: Path) -> None:
     copy = tmp_path / "copy.img"
     copy_to_card(image, copy)
     CardFile(copy).write(LAYOUT.root("A").offset + 9999, b"damage")
@@ -61,7 +61,7 @@ def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_pat
 def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: Path) -> None:
     shoal_command("image", "build", "--board", "rpi3", cwd=tmp_path)
     board = EmulatedBoard(tmp_path / "build/rpi3.img", tmp_path)
-    # QEMU does not run the Raspberry Pi's firmware, so it is given what that would load. The console is UART 1.
+    # QEMU does not run the Raspberry Pi's firmware, so U-Boot and the device tree are passed in. UART 1 is the console.
     u_boot, tree = (bootloader_file(board.card, name) for name in ("u-boot.bin", "bcm2837-rpi-3-b.dtb"))
     # QEMU's model of the watchdog has no timer, and resets the board as soon as it is started. So it is hidden.
     (tmp_path / tree).write_bytes(

@@ -46,7 +46,7 @@ class Fleet:
             shutil.copytree(places[0].data_dir, place.data_dir, dirs_exist_ok=True)
 
     def run(self, *arguments) -> subprocess.CompletedProcess[str]:
-        """The command is told of only one board."""
+        """Run `shoal` with the URL of only one board."""
         environ = clean_environ() | {"SHOAL_URL": self.boards[0].url, "SHOAL_TOKEN": self.token}
         command = (Path(sys.executable).with_name("shoal"), *map(str, arguments))
         return subprocess.run(command, env=environ, capture_output=True, text=True, check=False, timeout=300)
@@ -158,7 +158,7 @@ def test_a_rolling_update_under_load_loses_no_acknowledged_event(fleet: Fleet, b
     )
 
 
-def test_the_way_back_is_paused_and_resumed_and_no_second_board_restarts_meanwhile(
+def test_a_rollback_is_paused_and_resumed_and_no_second_board_restarts_meanwhile(
     fleet: Fleet, bundles
 ) -> None:
     back = ("--back-to", "1", "--watch", 0)
@@ -169,13 +169,13 @@ def test_the_way_back_is_paused_and_resumed_and_no_second_board_restarts_meanwhi
         first = pool.submit(fleet.ota, "rollout", *back, code=3)
         until(lambda: any(board.is_down.is_set() for board in fleet.boards))
         other = ("--url", next(board.url for board in fleet.boards if not board.is_down.is_set()))
-        by_hand = pool.submit(fleet.ota, "rollback", *other, code=5)
+        manual_rollback = pool.submit(fleet.ota, "rollback", *other, code=5)
         assert "a rollout is running" in fleet.ota("rollout", *back, *other, code=3)
         fleet.ota("pause", *other)
         assert "was paused" in first.result()
         assert "not for what you named" in fleet.ota("resume", bundles["2"], *other, code=3)
         second = pool.submit(fleet.ota, "resume", *back, *other)
-        assert "might lose its quorum" in by_hand.result(60)
+        assert "might lose its quorum" in manual_rollback.result(60)
         assert sum(board.is_down.is_set() for board in fleet.boards) == 1
         held.close()
         assert "Rollout finished" in second.result()

@@ -1,4 +1,4 @@
-"""Updates of a real image in the emulator, with RAUC and U-Boot. Each test goes on where the one before it ended."""
+"""Updates of a real image in the emulator, with RAUC and U-Boot. Each test continues from the previous one."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ time.sleep(10**6)
 """
 
 
-def ask(board: EmulatedBoard, use):
+def with_client(board: EmulatedBoard, use):
     async def call():
         async with connect_device(board.url, board.token, None) as client:
             return await use(client)
@@ -48,13 +48,13 @@ def ask(board: EmulatedBoard, use):
 
 
 def state(board: EmulatedBoard) -> UpdateStatus:
-    return until(lambda: ask(board, lambda client: client.get("/install", UpdateStatus)))
+    return until(lambda: with_client(board, lambda client: client.get("/install", UpdateStatus)))
 
 
 def install(board: EmulatedBoard, bundle: Path) -> None:
-    """Without `shoal ota push`, which refuses some bundles before the board sees them."""
-    sha256 = ask(board, lambda client: client.upload("/bundles", bundle, lambda done, total: None))
-    ask(board, lambda client: client.change("POST", "/install", InstallBundle(sha256)))
+    """Install a bundle without `shoal ota push`, which refuses some bundles before the board sees them."""
+    sha256 = with_client(board, lambda client: client.upload("/bundles", bundle, lambda done, total: None))
+    with_client(board, lambda client: client.change("POST", "/install", InstallBundle(sha256)))
 
 
 def build(directory: Path, version: str, added_line: str) -> Path:
@@ -153,15 +153,15 @@ def test_an_update_under_load_keeps_all_events_and_the_program(
     assert board.ssh("ls /data/app-data; ps -o user | grep -c app; true") == "0\n"
 
 
-def test_the_board_goes_back_on_request(board: EmulatedBoard) -> None:
+def test_the_board_rolls_back_on_request(board: EmulatedBoard) -> None:
     with pytest.raises(InvalidRequest, match="restarted meanwhile"):
-        ask(board, lambda client: client.change("POST", "/rollback", boot_id="an earlier one"))
+        with_client(board, lambda client: client.change("POST", "/rollback", boot_id="an earlier one"))
     board.shoal("ota", "rollback")
     found = state(board)
     assert (found.phase, found.running.version, found.previous.version) == ("idle", "1", "2")
 
 
-def test_a_version_whose_store_does_not_start_falls_back_and_says_why(board: EmulatedBoard, figure) -> None:
+def test_a_version_whose_store_does_not_start_falls_back_with_a_reason(board: EmulatedBoard, figure) -> None:
     bundle = board.card.with_name("3.raucb")
     assert make_delta(bundle, "1", bundle.with_suffix(".delta"))
     figure(f"delta for one changed module: {bundle.with_suffix('.delta').stat().st_size:,} bytes")

@@ -1,4 +1,4 @@
-"""The parts of the start that only boards run: watchdog, Wi-Fi and deep sleep. No node answers here."""
+"""The startup code that runs only on hardware: watchdog, Wi-Fi and deep sleep. No node is reachable here."""
 
 import json
 import subprocess
@@ -13,7 +13,7 @@ from tests.support.fakes.scripted_device_node import configure
 
 
 def start(directory, chip, cause, statement="return 60", **settings):
-    """What the hardware is left with, and all payloads in the log."""
+    """Boot a fake microcontroller, and return its final hardware state and all payloads in its log."""
     configure(directory, wifi={"ssid": "home", "password": "secret"}, boot={"send_within_s": 0}, **settings)
     (directory / "main.py").write_bytes(MAIN)
     (directory / "a").mkdir()

@@ -93,7 +93,7 @@ def test_reading_survives_damage_in_both_directions(flash, direction, text, dama
 
 
 @pytest.mark.soak
-def test_a_silent_port_is_given_up():
+def test_a_silent_port_times_out():
     with terminal() as (_, port):
         assert "does not respond" in mp_json(*DEPLOY, "--port", os.ttyname(port), code=5)["error"]["detail"]
 
@@ -104,7 +104,7 @@ def test_a_port_in_use_is_named():
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "says"),
+    ("arguments", "code", "message"),
     [
         ("deploy barn app", 2, "either --port"),
         ("deploy barn app --port p --folder f", 2, "either --port"),
@@ -121,9 +121,9 @@ def test_a_port_in_use_is_named():
         ("logs app/app.py", 2, "no littlefs"),
     ],
 )
-def test_mistakes_are_explained_and_change_nothing(tmp_path, arguments, code, says):
+def test_mistakes_are_explained_and_change_nothing(tmp_path, arguments, code, message):
     before = contents(tmp_path)
-    assert says in mp(*arguments.split(), code=code)
+    assert message in mp(*arguments.split(), code=code)
     assert contents(tmp_path) == before
 
 
@@ -216,7 +216,7 @@ def test_an_application_that_does_not_fit_gives_no_image():
     assert not Path("barn.bin").exists()
 
 
-def test_logs_show_bad_records_and_nothing_that_a_terminal_obeys():
+def test_logs_show_bad_records_and_escape_control_characters():
     hostile = payload('"\x9b2J"'.encode(), "s\n", b"\x1b[2J", time=(2, 0, 2**62))
     Log("log").append([hostile, payload(b"\x1b"), payload(77777), payload(b"\xa1\x61a\x01", form=1), b"x"])
     (segment,) = Path("log").glob("[0-9]*")

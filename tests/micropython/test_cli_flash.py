@@ -1,4 +1,4 @@
-"""`shoal mp flash`, as far as it goes without a chip."""
+"""`shoal mp flash`, as far as it can be tested without a chip."""
 
 import os
 import sys
@@ -36,7 +36,7 @@ def test_a_uf2_file_is_copied_to_the_drive():
 
 
 @pytest.mark.parametrize(
-    ("content", "options", "code", "says"),
+    ("content", "options", "code", "message"),
     [
         (b"<html>", "--drive drive", 2, "not firmware"),
         (PICO, "--drive drive --sha256 00", 7, "SHA-256"),
@@ -52,16 +52,16 @@ def test_a_uf2_file_is_copied_to_the_drive():
     ],
     ids=lambda value: len(value) if isinstance(value, bytes) else None,
 )
-def test_a_wrong_file_or_place_is_refused(content, options, code, says):
+def test_a_wrong_file_or_destination_is_refused(content, options, code, message):
     Path("firmware").write_bytes(content)
-    assert says in mp("flash", "firmware", *options.split(), code=code)
+    assert message in mp("flash", "firmware", *options.split(), code=code)
     assert not list(Path().rglob("*.uf2"))
 
 
 @pytest.mark.parametrize(
     ("chip_id", "name", "offset"), [(0, "esp32", 0x1000), (9, "esp32s3", 0), (23, "esp32c5", 0x2000)]
 )
-def test_each_chip_gets_its_offset_and_is_not_erased_unasked(chip_id, name, offset):
+def test_each_chip_gets_its_offset_and_is_not_erased_by_default(chip_id, name, offset):
     arguments = esp.esptool_arguments(
         Path("f"), esp.chip_of(esp_firmware(chip_id, offset)), Path("p"), erase=False
     )

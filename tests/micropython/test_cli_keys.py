@@ -1,4 +1,4 @@
-"""`shoal mp provision`, `rotate`, `revoke` and `list`, between a real board and the real client."""
+"""`shoal mp provision`, `rotate`, `revoke` and `list`, with a real node and the real client."""
 
 import asyncio
 import shutil
@@ -25,12 +25,12 @@ FILE = KEYS / "devices/barn/dev.json"
 
 @contextmanager
 def serving(data_dir):
-    """A board in a thread, since each command runs its own loop."""
+    """Run a node in a thread, since each command runs its own event loop."""
     url, stop = Future(), Future()
 
     async def serve():
-        async with running_node(data_dir) as board:
-            url.set_result(board.url)
+        async with running_node(data_dir) as node:
+            url.set_result(node.url)
             await asyncio.wrap_future(stop)
 
     with ThreadPoolExecutor() as pool, pytest.MonkeyPatch.context() as patch:
@@ -55,7 +55,7 @@ def deploy(name="barn"):
     mp("deploy", name, "app", "--folder", name)
 
 
-def gets_in(name="barn"):
+def is_accepted(name="barn"):
     async def send():
         with closing(Device(f"{name}/dev.json")) as device:
             return await device.flush()
@@ -64,10 +64,12 @@ def gets_in(name="barn"):
 
 
 def test_provisioning_is_private_and_repeatable(url):
-    said = mp("provision", "barn", "--wifi", "Farm", "--target", "t", "--stream", "c-*", stdin=" password\n")
+    output = mp(
+        "provision", "barn", "--wifi", "Farm", "--target", "t", "--stream", "c-*", stdin=" password\n"
+    )
     first = read_json(FILE)
-    assert "--listen 0.0.0.0" in said
-    assert first["key"] not in said
+    assert "--listen 0.0.0.0" in output
+    assert first["key"] not in output
     assert FILE.stat().st_mode & 0o777 == 0o600
     assert (first["urls"], first["discovery"], first["wifi"]["password"]) == ([url], False, " password")
     edit_json(FILE, log={"full": "refuse"})
@@ -76,10 +78,10 @@ def test_provisioning_is_private_and_repeatable(url):
     assert [(each["target"], each["streams"]) for each in mp_json("list")["devices"]] == [("t", ["c-*"])]
     deploy()
     assert "host" not in read_json("barn/dev.json")
-    assert gets_in()
+    assert is_accepted()
 
 
-def test_a_chosen_address_and_its_certificate_stay_until_they_are_taken_back(url):
+def test_a_chosen_address_and_its_certificate_stay_until_they_are_cleared(url):
     Path("ca.pem").write_bytes(make_https_ca("home").certificate)
     mp("provision", "barn")
     mp("provision", "barn", "--device-url", "https://board.invalid/", "--ca-file", "ca.pem")
@@ -109,7 +111,7 @@ def test_a_device_gets_no_address_of_a_witness_and_none_that_is_less_safe():
 
 def test_mistakes_leave_no_device():
     assert run("ca", "init", "--cluster-id", "home").exit_code == 0
-    for arguments, stdin, says in [
+    for arguments, stdin, message in [
         ("barn --device-url https://board.invalid --ca-file shoal-ca/ca.pem", None, "ECDSA or RSA"),
         ("", None, "either the NAME"),
         ("barn --all", None, "either the NAME"),
@@ -120,7 +122,7 @@ def test_mistakes_leave_no_device():
         ("barn --device-url https://board.invalid", None, "--ca-file"),
         ("barn" + " --stream s" * 9, None, "streams"),
     ]:
-        assert says in mp("provision", *arguments.split(), stdin=stdin, code=2)
+        assert message in mp("provision", *arguments.split(), stdin=stdin, code=2)
         assert not FILE.exists()
     for arguments in ("rotate barn", "revoke barn", "provision --all"):
         mp(*arguments.split(), code=4)
@@ -136,27 +138,27 @@ def test_deploying_never_undoes_a_rotation():
         mp("rotate", "barn")
         mp("rotate", "barn")
         assert "rotating" in mp("list")
-        assert gets_in()
+        assert is_accepted()
         mp("provision", "barn")
         assert "rotating" not in mp("list")
     assert read_json("barn/dev.json")["key"] == read_json(FILE)["key"] != first
     mp("deploy", "barn", "app", "--folder", "barn", "--mp-dir", "stale")
-    assert gets_in()
+    assert is_accepted()
     assert "right --mp-dir" in mp("provision", "barn", "--mp-dir", "stale", code=3)
     edit_json("barn/dev.json", key=first)  # as after an old image was written
     deploy()
-    assert gets_in()
+    assert is_accepted()
 
 
 def test_a_revoked_key_does_not_come_back():
     mp("provision", "barn")
     deploy()
     assert mp_json("revoke", "barn") == {"name": "barn", "revoked": True}
-    assert not gets_in()
+    assert not is_accepted()
     mp("provision", "barn")
-    assert not gets_in()
+    assert not is_accepted()
     deploy()
-    assert gets_in()
+    assert is_accepted()
 
 
 def test_keys_are_put_back_after_a_restore_at_any_stage_of_a_rotation(tmp_path):
@@ -167,25 +169,25 @@ def test_keys_are_put_back_after_a_restore_at_any_stage_of_a_rotation(tmp_path):
         deploy(name)
     mp("rotate", "rotating")
     mp("rotate", "rotated")
-    assert gets_in("rotated")
+    assert is_accepted("rotated")
     assert run("backup", "all.shoal").exit_code == 0
     assert run("restore", "all.shoal", "--data-dir", "restored").exit_code == 0
     FILE.write_text("damaged")
     with serving(tmp_path / "restored") as url:
         for name in names:
             edit_json(f"{name}/dev.json", urls=[url], last_url=url)
-        assert not gets_in("plain")
+        assert not is_accepted("plain")
         assert "provision --all" in mp("list")
         assert "right --mp-dir" in mp("provision", "plain", "--mp-dir", "elsewhere", code=3)
         results = mp_json("provision", "--all", code=1)["devices"]
         assert [each["name"] for each in results if each["error"]] == ["barn"]
-        assert all(map(gets_in, names))
+        assert all(map(is_accepted, names))
 
 
 def test_list_shows_what_is_available(monkeypatch):
-    with socket.socket() as deaf:
-        deaf.bind(("127.0.0.1", 0))
-        nowhere = ("--url", f"http://127.0.0.1:{deaf.getsockname()[1]}")
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        nowhere = ("--url", f"http://127.0.0.1:{not_listening.getsockname()[1]}")
         assert mp_json("list", *nowhere)["errors"].keys() == {"devices"}
         monkeypatch.setitem(sys.modules, "serial.tools.list_ports", None)
         assert mp_json("list")["devices"] == []

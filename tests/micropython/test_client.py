@@ -1,4 +1,4 @@
-"""The client against nodes that refuse, lie or fall silent. All sockets are on loopback."""
+"""The client against nodes that refuse requests, forge responses or do not respond. All sockets are on loopback."""
 
 import asyncio
 import json
@@ -42,15 +42,15 @@ async def running(device):
 
 
 async def arrival(node, count):
-    async with asyncio.timeout(4):  # less than the interval of syncing
+    async with asyncio.timeout(4):  # less than the sync interval
         while len(node.payloads) < count:
             node.stored.clear()
             await node.stored.wait()
 
 
 @contextmanager
-def responder(answers):
-    """Reply to probes with `answers(probe's MAC, destination)`. Yields the device's discovery settings."""
+def responder(responses):
+    """Reply to probes with `responses(probe's MAC, destination)`. Yields the device's discovery settings."""
     with socket.socket(type=socket.SOCK_DGRAM) as udp:
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
@@ -60,8 +60,8 @@ def responder(answers):
 
         def reply():
             probe, [(_, _, info)], _, sender = udp.recvmsg(256, 64)
-            for answer in answers(probe[-32:], socket.inet_ntoa(info[8:])):
-                udp.sendto(answer, sender)
+            for response in responses(probe[-32:], socket.inet_ntoa(info[8:])):
+                udp.sendto(response, sender)
 
         asyncio.get_running_loop().add_reader(udp, reply)
         try:
@@ -74,13 +74,13 @@ def announce(url, signature, key=KEY):
     return b"EVR1" + url.encode() + mac(key, signature, b"EVR1", url.encode())
 
 
-def damaged(answer, random):
-    """An answer that is no longer authentic."""
+def damaged(response, random):
+    """Return a damaged copy of the response, which is no longer authentic."""
     at = random.randrange(1, 49)
     return random.choice(
         [
-            answer[:-at] + bytes([answer[-at] ^ 1 << random.randrange(8)]) + answer[-at:][1:],
-            answer[: random.randrange(len(answer))],
+            response[:-at] + bytes([response[-at] ^ 1 << random.randrange(8)]) + response[-at:][1:],
+            response[: random.randrange(len(response))],
             random.randbytes(random.randrange(40)) + b"\r\n\r\n",
             http(200, random.randbytes(random.randrange(100))),
             http(random.choice([200, 503]), b"x" * 70_000, b"Retry-After: %s\r\n" % random.randbytes(3)),
@@ -106,11 +106,11 @@ async def test_an_urgent_event_is_sent_at_once_with_the_time_of_the_node(start, 
 async def test_events_dropped_during_a_request_leave_an_exact_gap(start, node):
     device = start(log={"segment_bytes": 256, "segments": 2})
 
-    def emit_meanwhile(answer):
+    def emit_meanwhile(response):
         if node.requests == ["hello", "events"]:
             for n in range(100):
                 device.emit("reading", n)
-        return answer
+        return response
 
     node.alter = emit_meanwhile
     assert await asyncio.gather(device.flush(), device.flush()) == [True, True]
@@ -125,14 +125,14 @@ async def test_a_lost_acknowledgement_costs_only_a_new_connection(start, node):
     device = start(timeout_s=0.5)
     assert await device.flush()
     device.emit("reading", 1)
-    node.alter = lambda answer: None if node.requests[-1] == "events" else answer
+    node.alter = lambda response: None if node.requests[-1] == "events" else response
     assert await device.flush()
     assert node.requests == ["hello", "events", "events", "hello"]
 
 
-async def test_a_replayed_answer_is_refused(start, node):
-    answers = []
-    node.alter = lambda answer: answers.append(answer) or answers[0]
+async def test_a_replayed_response_is_refused(start, node):
+    responses = []
+    node.alter = lambda response: responses.append(response) or responses[0]
     device = start()
     assert not await device.flush()
     assert not await device.flush()
@@ -140,9 +140,9 @@ async def test_a_replayed_answer_is_refused(start, node):
     assert node.requests == ["hello", "events", "hello"]
 
 
-async def test_fuzzed_answers_change_nothing(start, node):
+async def test_fuzzed_responses_change_nothing(start, node):
     random = Random(1)
-    node.alter = lambda answer: damaged(answer, random)
+    node.alter = lambda response: damaged(response, random)
     device = start()
     for _ in range(150):
         assert not await device.flush()
@@ -150,13 +150,13 @@ async def test_fuzzed_answers_change_nothing(start, node):
 
 
 @needs_micropython
-async def test_micropython_gets_through_fuzzed_answers_and_silence(tmp_path, node):
+async def test_micropython_survives_fuzzed_responses_and_timeouts(tmp_path, node):
     random = Random(2)
 
-    def alter(answer):
+    def alter(response):
         if node.connections == 1:
             return None
-        return damaged(answer, random) if node.connections <= 150 else answer
+        return damaged(response, random) if node.connections <= 150 else response
 
     node.alter = alter
     configure(tmp_path, urls=[node.url], timeout_s=0.5)
@@ -166,10 +166,10 @@ async def test_micropython_gets_through_fuzzed_answers_and_silence(tmp_path, nod
 
 
 @pytest.mark.parametrize(
-    "answer", [http(200, bytes(3000)), http(200, headers=b"A: b\r\n" * 500)], ids=["body", "head"]
+    "response", [http(200, bytes(3000)), http(200, headers=b"A: b\r\n" * 500)], ids=["body", "head"]
 )
-async def test_a_long_answer_is_not_read_to_its_end(start, node, answer):
-    node.alter = lambda _: answer
+async def test_a_long_response_is_not_read_to_its_end(start, node, response):
+    node.alter = lambda _: response
     device = start()
     assert not await device.flush()
     assert "too long" in device.status()["error"]
@@ -181,7 +181,7 @@ async def test_a_node_that_never_moves_its_mark_ends_the_attempt(start, node):
     assert node.requests == ["hello", "events", "events"]
 
 
-async def test_the_last_good_node_is_asked_first_after_a_restart(start, node, tmp_path):
+async def test_the_last_good_node_is_tried_first_after_a_restart(start, node, tmp_path):
     async with scripted_node() as busy:
         busy.alter = lambda _: http(503)
         assert await start(urls=["no url", busy.url, node.url]).flush()
@@ -245,14 +245,14 @@ def skip_waits(monkeypatch):
     return loop.time
 
 
-async def test_spoofed_and_replayed_discovery_answers_are_ignored(start, node):
+async def test_spoofed_and_replayed_discovery_responses_are_ignored(start, node):
     async with scripted_node() as impostor:
 
-        def answers(signature, _):
+        def responses(signature, _):
             forged, replayed = announce(impostor.url, signature, b"other"), announce(impostor.url, bytes(32))
             return [b"", b"EVR1" + bytes(2000), forged, replayed, announce(node.url, signature)]
 
-        with responder(answers) as discovery:
+        with responder(responses) as discovery:
             assert await start(urls=[], discovery=discovery).flush()
     assert impostor.connections == 0
 
@@ -261,11 +261,11 @@ async def test_spoofed_and_replayed_discovery_answers_are_ignored(start, node):
 async def test_broadcast_follows_multicast_on_the_configured_interface(tmp_path, node):
     destinations = []
 
-    def answers(signature, destination):
+    def responses(signature, destination):
         destinations.append(destination)
         return [] if destination == GROUP else [announce(node.url, signature)]
 
-    with responder(answers) as discovery:
+    with responder(responses) as discovery:
         configure(tmp_path, discovery=discovery)
         await asyncio.to_thread(call, "sender", "send", 1, cwd=tmp_path)
     assert destinations == [GROUP, "255.255.255.255"]
@@ -290,7 +290,7 @@ async def test_fetch_returns_a_piece_or_raises(start, node):
         await device.fetch(7, "app.mpy", 1024)
 
 
-async def test_the_mark_is_asked_for_even_if_fetch_opened_the_connection(start, node):
+async def test_the_mark_is_requested_even_if_fetch_opened_the_connection(start, node):
     device = start()
     await device.fetch(7, "", 0)
     assert await device.flush()

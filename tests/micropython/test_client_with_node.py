@@ -23,18 +23,18 @@ class Node:
     def __init__(self, url, trust):
         self.url, self.trust, self.device_port = url, trust, free_port()
 
-    def ask(self, method, path, **document):
+    def call_api(self, method, path, **document):
         body = json.dumps(document).encode() if document else None
         request = Request(self.url + path, body, {"Content-Type": "application/json"}, method=method)  # noqa: S310
-        with urlopen(request, context=self.trust) as answer:  # noqa: S310 - our own node
-            return json.load(answer)
+        with urlopen(request, context=self.trust) as response:  # noqa: S310 - our own node
+            return json.load(response)
 
     def provision(self, directory, name, **settings):
-        self.ask("PUT", f"/v1/mp/devices/{name}", key=KEY.hex())
+        self.call_api("PUT", f"/v1/mp/devices/{name}", key=KEY.hex())
         configure(directory, name=name, **{"urls": [self.url], **settings})
 
     def events(self, name, event_type="reading"):
-        events = self.ask("GET", "/v1/events?limit=1000")["events"]
+        events = self.call_api("GET", "/v1/events?limit=1000")["events"]
         return [
             each
             for each in events
@@ -94,7 +94,7 @@ def test_cbor_arrives(node, tmp_path):
 
 def test_after_a_rotation_only_the_new_key_works(node, tmp_path):
     node.provision(tmp_path, "rotor")
-    salt = bytes.fromhex(node.ask("POST", "/v1/mp/devices/rotor/rotate")["salt"])
+    salt = bytes.fromhex(node.call_api("POST", "/v1/mp/devices/rotor/rotate")["salt"])
     assert [send(tmp_path, 1), send(tmp_path, 2)] == [None, None]
     assert json.loads((tmp_path / "dev.json").read_text())["key"] == mac(KEY, b"rotate", salt).hex()
     configure(tmp_path, name="rotor", urls=[node.url])

@@ -124,7 +124,7 @@ def test_the_count_of_refused_events_survives_deep_sleep(tmp_path, board):
     assert Device(path).status()["dropped"] == 0
 
 
-def test_the_clock_runs_on_when_ticks_wrap_around(board):
+def test_the_clock_continues_when_ticks_wrap_around(board):
     clock = Clock()
     for day in range(1, 100):
         board.advance(86_400_000)

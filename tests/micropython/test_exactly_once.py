@@ -1,4 +1,4 @@
-"""The real MicroPython process, in a heap of 64 KB, against real boards: every event is stored once and in order."""
+"""The real MicroPython process, with a heap of 64 KB, against real nodes: every event is stored once and in order."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ pytestmark = micropython.needs_micropython
 class Sensor:
     """A registered device. Its flash is a directory."""
 
-    def __init__(self, flash: Path, library: Path, boards) -> None:
-        self.flash, self.library, self.board = flash, library, boards[0]
+    def __init__(self, flash: Path, library: Path, nodes) -> None:
+        self.flash, self.library, self.node = flash, library, nodes[0]
         self.name, self.key = secrets.token_hex(4), secrets.token_hex(32)
-        self._urls = [board.url for board in boards]
-        self.board.call("PUT", f"/v1/mp/devices/{self.name}", {"key": self.key})
+        self._urls = [node.url for node in nodes]
+        self.node.call("PUT", f"/v1/mp/devices/{self.name}", {"key": self.key})
         flash.mkdir()
         self.configure()
 
@@ -46,7 +46,7 @@ class Sensor:
 
     @contextmanager
     def counting(self, run: int, durable: dict[int, int]):
-        """Runs until the block ends with SIGKILL. Yields a function that waits until so many more are acknowledged."""
+        """Run the device, and kill it when the block ends. Yields a function that waits for n more acknowledgements."""
         command = micropython.command("-c", f"import counting; counting.count_until_killed({run})")
         environ = micropython.environment(self.library)
         with subprocess.Popen(command, cwd=self.flash, env=environ, stdout=subprocess.PIPE) as process:
@@ -66,14 +66,14 @@ class Sensor:
     def stored(self, event_type: str = "counted") -> list:
         found, first = [], 0
         while first is not None:
-            page = self.board.call("GET", f"/v1/streams/device-{self.name}?limit=10000&from={first}")
+            page = self.node.call("GET", f"/v1/streams/device-{self.name}?limit=10000&from={first}")
             found += [event["data"] for event in page["events"] if event["event_type"] == event_type]
             first = page["next"]
         return found
 
 
 def numbered(*counts: int) -> list:
-    """The events of runs 0, 1, ... with so many events each."""
+    """Return the events of runs 0, 1, ..., given the number of events in each run."""
     return [[run, number] for run, count in enumerate(counts) for number in range(count)]
 
 
@@ -86,14 +86,14 @@ def libraries(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def board(tmp_path_factory):
+def node(tmp_path_factory):
     with running(tmp_path_factory.mktemp("board"), "barn") as (started,):
         yield started
 
 
 @pytest.fixture(params=["py", "mpy"])
-def sensor(request, tmp_path, libraries, board):
-    return Sensor(tmp_path / "flash", libraries[request.param], [board])
+def sensor(request, tmp_path, libraries, node):
+    return Sensor(tmp_path / "flash", libraries[request.param], [node])
 
 
 @pytest.mark.parametrize(
@@ -109,16 +109,14 @@ def test_killing_the_device_and_the_leader_loses_and_repeats_nothing(
     tmp_path, libraries, names, form, rounds
 ):
     random, durable = Random(FIRST_SEED), {}
-    with running(tmp_path, *names) as boards:
-        until(lambda: all(each.call("GET", "/v1/info")["stores"] for each in boards))
-        sensor = Sensor(tmp_path / "flash", libraries[form], boards)
+    with running(tmp_path, *names) as nodes:
+        until(lambda: all(each.call("GET", "/v1/info")["stores"] for each in nodes))
+        sensor = Sensor(tmp_path / "flash", libraries[form], nodes)
         for run in range(4 * rounds):
             with sensor.counting(run, durable) as wait:
                 wait(random.randrange(1, 100))
                 if run % 4 == 1:
-                    leader = boards[
-                        names.index(until(lambda: boards[0].call("GET", "/v1/cluster")["leader"]))
-                    ]
+                    leader = nodes[names.index(until(lambda: nodes[0].call("GET", "/v1/cluster")["leader"]))]
                     leader.kill()
                     leader.start()
                     wait(100)
@@ -132,7 +130,7 @@ def test_killing_the_device_and_the_leader_loses_and_repeats_nothing(
 
 @contextmanager
 def faulty_proxy(url: str, faults: list):
-    """Passes requests on to a board. Batches meet the `faults` one after the other."""
+    """Forward requests to a node, and apply the next of `faults` to each batch."""
 
     class Handler(BaseHTTPRequestHandler):
         protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
@@ -141,19 +139,19 @@ def faulty_proxy(url: str, faults: list):
             body = self.rfile.read(int(self.headers["Content-Length"]))
             fault = faults.pop(0) if faults and self.path.endswith("/events") else None
             if fault == "spoofed":
-                self.answer(200, forged_acknowledgement(body))
+                self.respond(200, forged_acknowledgement(body))
             elif fault in {429, 503}:
-                self.answer(fault, b"")
+                self.respond(fault, b"")
             else:
-                request = Request(url + self.path, body, {"Content-Type": self.headers["Content-Type"]})  # noqa: S310 - our board
+                request = Request(url + self.path, body, {"Content-Type": self.headers["Content-Type"]})  # noqa: S310 - our own node
                 for _ in range(2 if fault == "replayed" else 1):
-                    with urlopen(request) as answer:  # noqa: S310 - our board
-                        content = answer.read()
+                    with urlopen(request) as response:  # noqa: S310 - our own node
+                        content = response.read()
                 self.close_connection = fault == "dropped"
                 if fault != "dropped":
-                    self.answer(200, content)
+                    self.respond(200, content)
 
-        def answer(self, status: int, content: bytes) -> None:
+        def respond(self, status: int, content: bytes) -> None:
             self.send_response_only(status)
             self.send_header("Content-Length", str(len(content)))
             self.end_headers()
@@ -168,7 +166,7 @@ def faulty_proxy(url: str, faults: list):
 
 
 def forged_acknowledgement(request: bytes) -> bytes:
-    """The right mark for a batch, as anybody on the network can work it out, with a wrong MAC."""
+    """Return the correct mark for a batch, which anybody on the network can compute, with a wrong MAC."""
     first, count = struct.unpack_from("<IH", request, 32)
     offset = 42
     for _ in range(count):
@@ -177,9 +175,9 @@ def forged_acknowledgement(request: bytes) -> bytes:
     return struct.pack("<IIQ", first + count - 1, crc, 0) + bytes(32)
 
 
-def test_lost_refused_replayed_and_spoofed_answers_only_cost_attempts(sensor):
+def test_lost_refused_replayed_and_spoofed_responses_only_cause_retries(sensor):
     faults = ["dropped", "spoofed", "replayed", 429, 503, "dropped"]
-    with faulty_proxy(sensor.board.url, faults) as url:
+    with faulty_proxy(sensor.node.url, faults) as url:
         sensor.configure(urls=[url])
         status = sensor.count(0, 500, attempts=10)
     assert sensor.stored() == numbered(500)
@@ -189,7 +187,7 @@ def test_lost_refused_replayed_and_spoofed_answers_only_cost_attempts(sensor):
 def test_events_wait_on_the_device_while_its_key_is_wrong(sensor):
     sensor.configure(key="00" * 32)
     assert "401" in sensor.count(0, 200)["error"]
-    assert sensor.board.call("GET", f"/v1/streams?prefix=device-{sensor.name}")["streams"] == []
+    assert sensor.node.call("GET", f"/v1/streams?prefix=device-{sensor.name}")["streams"] == []
     sensor.configure()
     sensor.count(1, 1)
     assert sensor.stored() == numbered(200, 1)

@@ -1,4 +1,4 @@
-"""The flash log in ordinary files. What is in `log_checks` runs on both interpreters."""
+"""The flash log in ordinary files. The checks in `log_checks` run on both CPython and MicroPython."""
 
 import errno
 import itertools

@@ -79,7 +79,7 @@ async def test_other_encodings_and_the_neutral_key_are_refused():
 
 
 @needs_micropython
-def test_micropython_gives_the_same_answers(tmp_path):
+def test_micropython_gives_the_same_results(tmp_path):
     cases = [*VECTORS, *map(signed, (2, 7))]
     code = f"""
 import asyncio

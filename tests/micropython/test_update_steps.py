@@ -30,7 +30,7 @@ def served(contents=FILES, key=KEY, **changes):
 
 
 def install(release, version=1, **config):
-    """The state at the start after an installation."""
+    """Install a release, and return the state at the next start."""
     device = FakeDevice(PUBLIC, release)
     device.config |= config
     asyncio.run(ota.install(device, slots.start(hung=False), version))
@@ -72,7 +72,7 @@ def test_an_authentic_release_that_is_not_newer_is_refused(running):
     assert install(served())["report"][1]["reason"] == "wrong version"
 
 
-def test_any_configured_key_may_sign_and_without_keys_none():
+def test_a_release_needs_the_signature_of_any_one_configured_key():
     other = OTHER_KEY.public_key().public_bytes_raw().hex()
     assert install(served(), ota_keys=[])["trial"] == 0
     assert install(served(), ota_keys=[other, PUBLIC, other])["trial"] == 1
@@ -125,7 +125,7 @@ def test_a_damaged_state_is_reported_and_the_device_stays_updatable():
 
 
 @needs_micropython
-def test_a_release_that_does_not_fit_gives_the_flash_back(tmp_path):
+def test_a_release_that_does_not_fit_frees_its_flash_space(tmp_path):
     release = served({"app.py": b"x" * 20_000})
     report, left = call("updates", "install_on_small_flash", PUBLIC, release, cwd=tmp_path, heap="2m")
     assert (report[1]["reason"], left) == ("flash full", [])

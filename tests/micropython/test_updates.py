@@ -119,7 +119,7 @@ class Site:
             ota_keys=[key.public_key().public_bytes_raw().hex()],
             boot={"confirm_after_s": 0.2, **times},
         )
-        powered = asyncio.create_task(self.restart_for_ever())
+        powered = asyncio.create_task(self.keep_restarting())
         try:
             yield
         finally:
@@ -127,7 +127,7 @@ class Site:
             with suppress(asyncio.CancelledError):
                 await powered
 
-    async def restart_for_ever(self):
+    async def keep_restarting(self):
         while True:
             with subprocess.Popen(  # noqa: ASYNC220
                 [*self.interpreter, "-c", MAIN], cwd=self.directory, env=environment(self.library)
@@ -146,7 +146,7 @@ class Site:
             found = [event["data"] for event in own if event["event_type"] == event_type]
             if len(found) >= at_least:
                 return found
-            await asyncio.sleep(0.1)  # other processes: there is nothing here to wait on
+            await asyncio.sleep(0.1)  # polls, because the device and the node are other processes
         raise AssertionError([(event["event_type"], event["data"]) for event in own if event["data"]][:20])
 
 

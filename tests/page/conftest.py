@@ -1,4 +1,4 @@
-"""A real Chromium, and a real board on which each test has a store of its own."""
+"""A real Chromium, and a real node on which each test has its own store."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ expect.set_options(timeout=20_000)
 
 @pytest.fixture(scope="session", autouse=True)
 def nothing_blocks_the_loop() -> None:
-    """Switches that check off: Playwright's blocking API marks a loop as running in the test's thread."""
+    """Disables the check for a blocked loop: Playwright's blocking API marks a loop as running in this thread."""
 
 
 @pytest.fixture(scope="session")
@@ -37,7 +37,7 @@ def expected_errors() -> list[str]:
 
 @pytest.fixture
 def page(browser, expected_errors):
-    """A tab in a zone with an odd offset. Console errors, exceptions and requests to other hosts fail the test."""
+    """A tab in a half-hour time zone. Console errors, exceptions and requests to other hosts fail the test."""
     errors, urls = [], []
     with browser.new_context(timezone_id="Asia/Kolkata", locale="en-GB") as context:
         context.on(
@@ -52,29 +52,29 @@ def page(browser, expected_errors):
 
 
 @pytest.fixture(scope="session")
-def board(tmp_path_factory):
+def node(tmp_path_factory):
     with running(tmp_path_factory.mktemp("board"), "barn") as (started,):
         yield started
 
 
 @pytest.fixture
-def own_board(tmp_path):
+def own_node(tmp_path):
     with running(tmp_path, "shed") as (started,):
         yield started
 
 
 @pytest.fixture
-def store_name(board) -> str:
-    return board.call("PUT", f"/v1/stores/farm-{next(STORE_NUMBERS)}")["name"]
+def store_name(node) -> str:
+    return node.call("PUT", f"/v1/stores/farm-{next(STORE_NUMBERS)}")["name"]
 
 
 @pytest.fixture
-def store(board, store_name):
-    with shoal.sync.connect(board.url, store=store_name, timeout_ms=60_000) as connected:
+def store(node, store_name):
+    with shoal.sync.connect(node.url, store=store_name, timeout_ms=60_000) as connected:
         yield connected
 
 
 @pytest.fixture
-def visit(page, board, store_name):
+def visit(page, node, store_name):
     """Opens a view of the test's store."""
-    return lambda view: page.goto(f"{board.url}/?store={store_name}#/{view}")
+    return lambda view: page.goto(f"{node.url}/?store={store_name}#/{view}")

@@ -1,4 +1,4 @@
-"""Which values a chart shows, and what it says if it finds none."""
+"""The values that a chart shows, and its message when it finds none."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shoal_device.readings import MEASURED
 from tests.support.fixtures.page import card, check_view, fill, press
 
 
-def test_a_chart_says_that_its_field_is_missing_and_reads_booleans_and_strings(page, visit, store) -> None:
+def test_a_chart_reports_a_missing_field_and_reads_booleans_and_strings(page, visit, store) -> None:
     def log(data: dict) -> None:
         store.streams.append("logger", ANY_VERSION, [NewEvent("logged", data)])
 

@@ -18,7 +18,7 @@ def types(page):
     return page.locator("td[data-label=Type]")
 
 
-def test_new_events_come_in_and_older_ones_are_a_link_away(page, visit, store) -> None:
+def test_new_events_appear_live_and_a_link_leads_to_older_ones(page, visit, store) -> None:
     visit("events")
     expect(page.get_by_text("There are no events yet")).to_be_visible()
     for first in (0, 15):
@@ -88,7 +88,7 @@ def test_a_stream_has_its_history_snapshots_and_the_aggregate_at_any_version(pag
 
 
 def test_100_000_streams_are_paged_and_their_flood_does_not_stop_the_live_view(
-    page, visit, board, store_name
+    page, visit, node, store_name
 ) -> None:
     visit("events")
     for first in range(0, 100_000, 250):
@@ -96,7 +96,7 @@ def test_100_000_streams_are_paged_and_their_flood_does_not_stop_the_live_view(
             {"stream_id": f"cow-{number:05}", "events": [{"event_type": "tagged", "data": {}}]}
             for number in range(first, first + 250)
         ]
-        board.call("POST", f"/v1/stores/{store_name}/append", {"writes": writes})
+        node.call("POST", f"/v1/stores/{store_name}/append", {"writes": writes})
     streams = page.locator("td[data-label=Stream]")
     expect(streams.first).to_have_text("cow-99999")
     follow(page, "Streams")
@@ -117,7 +117,7 @@ def test_100_000_streams_are_paged_and_their_flood_does_not_stop_the_live_view(
     ],
     ids=["html", "rtl", "long"],
 )
-def test_every_text_of_an_event_stays_text(page, visit, store, name, text, shown) -> None:
+def test_every_text_of_an_event_is_escaped(page, visit, store, name, text, shown) -> None:
     short = text[:128]
     metadata = {"correlation_id": short, "causation_id": short}
     visit("events")
@@ -137,7 +137,7 @@ def test_every_text_of_an_event_stays_text(page, visit, store, name, text, shown
         assert json.loads(download.value.path().read_bytes()) == {short: text}
 
 
-def test_an_append_by_hand_shows_its_version_check(page, visit, store, expected_errors) -> None:
+def test_the_append_dialog_shows_its_version_check(page, visit, store, expected_errors) -> None:
     expected_errors.append("409")
     visit("events")
     press(page, "Append an event")
@@ -158,7 +158,7 @@ def test_an_append_by_hand_shows_its_version_check(page, visit, store, expected_
     assert (stored.data, list(stored.tags)) == ({"key": 9007199254740993}, ["a", "b"])
 
 
-def test_an_append_whose_answer_was_lost_is_stored_once(page, visit, store, expected_errors) -> None:
+def test_an_append_whose_response_was_lost_is_stored_once(page, visit, store, expected_errors) -> None:
     expected_errors.append("ERR_FAILED")
     page.route("**/streams/door", lambda route: (route.fetch(), route.abort()), times=1)
     visit("streams")

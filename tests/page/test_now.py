@@ -18,7 +18,7 @@ from tests.support.processes.shoald import clean_environ
 
 
 def reading(epoch_us: int, celsius: float) -> dict:
-    """2,000 bytes were received since the previous one."""
+    """Return a reading in which 2,000 bytes were received since the previous reading."""
 
     def state(received: int) -> Reading:
         disks, temperatures = {"/data": Space(1000, 420, 580)}, {"cpu": celsius}
@@ -29,11 +29,11 @@ def reading(epoch_us: int, celsius: float) -> dict:
     return measured(state(2000), state(0), epoch_us)
 
 
-def test_charts_appear_and_move_when_the_real_agent_starts(page, board) -> None:
-    page.goto(board.url)
+def test_charts_appear_and_move_when_the_real_agent_starts(page, node) -> None:
+    page.goto(node.url)
     expect(card(page, "No readings of the board yet")).to_contain_text("shoal_device.agent")
     command = (sys.executable, "-m", "shoal_device.agent", "--node", "barn")
-    with subprocess.Popen(command, env=clean_environ() | {"SHOAL_URL": board.url}) as agent:
+    with subprocess.Popen(command, env=clean_environ() | {"SHOAL_URL": node.url}) as agent:
         try:
             expect(card(page, "Memory used").locator("strong")).to_have_text(re.compile(r"[0-9] %"))
             expect(card(page, "Network").locator(".line").first).to_have_attribute("d", re.compile("L.*L.*L"))
@@ -90,7 +90,7 @@ def test_any_number_can_be_pinned_and_follows_its_own_stream(page, visit, store)
     expect(chart).to_have_count(0)
 
 
-def test_charts_follow_the_boards_clock_when_the_viewers_differs(page, visit, store) -> None:
+def test_charts_follow_the_clock_of_the_node_when_the_browser_clock_differs(page, visit, store) -> None:
     store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, reading(0, 50))])
     page.clock.set_system_time(time.time() + 5 * 86_400)
     visit("now")

@@ -25,28 +25,28 @@ from tests.support.processes.shoald import free_port, running
 
 
 def test_parked_events_are_replayed_and_skipped_after_a_confirmation(
-    page, visit, board, store, store_name
+    page, visit, node, store, store_name
 ) -> None:
     path = f"/v1/stores/{store_name}/subscriptions/billing"
 
     def pull() -> dict[str, str]:
-        events = board.call("POST", f"{path}/pull", {"consumer": "till-1", "wait_ms": 300})["events"]
+        events = node.call("POST", f"{path}/pull", {"consumer": "till-1", "wait_ms": 300})["events"]
         return {event["stream_id"]: event["lease"] for event in events}
 
     visit("subscriptions")
     expect(page.get_by_text("There are no subscriptions yet")).to_be_visible()
     for stream in "abc":
         store.streams.append(stream, ANY_VERSION, [NewEvent("ordered", {})])
-    board.call("PUT", path, {"type": "all", "start_from": "beginning"})
+    node.call("PUT", path, {"type": "all", "start_from": "beginning"})
     leases = pull()
-    board.call(
+    node.call(
         "POST",
         f"{path}/nack",
         {"leases": [leases["a"], leases["b"]], "action": "park", "reason": "<b>No VAT</b>"},
     )
     expect(page.locator("td")).to_contain_text(["billing", "till-1", "1 event", "2 events"])
     check_view(page, "subscriptions")
-    board.call("POST", f"{path}/ack", {"leases": [leases["c"]]})
+    node.call("POST", f"{path}/ack", {"leases": [leases["c"]]})
     follow(page, "billing")
     rows = page.locator("tbody tr", has_text="<b>No VAT</b>")
     press(page, "Skip all")
@@ -59,15 +59,15 @@ def test_parked_events_are_replayed_and_skipped_after_a_confirmation(
     confirm(card(page, "Progress"), "Reset to the beginning", "all matching events again")
     assert list(pull()) == ["a", "b", "c"]
     confirm(card(page, "Progress"), "Skip to the end", "up to position 3")
-    assert board.call("GET", path)["checkpoint"] == 3
+    assert node.call("GET", path)["checkpoint"] == 3
 
 
 def test_an_alarm_is_made_fires_above_every_view_and_is_removed(page, visit, store) -> None:
     visit("alarms")
     expect(card(page, "No alarms yet")).to_be_visible()
     press(page, "New alarm")
-    nobody = f"http://127.0.0.1:{free_port()}/hook"
-    fill(page, {"Name": "too-hot", "Stream": "bed-*", "Field": "celsius", "Above": "30", "Notify": nobody})
+    dead_url = f"http://127.0.0.1:{free_port()}/hook"
+    fill(page, {"Name": "too-hot", "Stream": "bed-*", "Field": "celsius", "Above": "30", "Notify": dead_url})
     check_view(page, "new-alarm")
     press(page, "Save")
     alarm = card(page, "too-hot")
@@ -102,8 +102,8 @@ def test_an_alarm_on_a_text_counts_the_streams_beyond_its_limit(page, visit, sto
     check_view(page, "crowded-alarm")
 
 
-def test_the_form_makes_every_other_kind_of_alarm(page, visit, board, store_name) -> None:
-    board.call("PUT", f"/v1/stores/{store_name}/subscriptions/billing", {"type": "all"})
+def test_the_form_makes_every_other_kind_of_alarm(page, visit, node, store_name) -> None:
+    node.call("PUT", f"/v1/stores/{store_name}/subscriptions/billing", {"type": "all"})
     visit("alarms")
     for kind, values in {
         "silent": {"Stream": "pump"},
@@ -116,17 +116,17 @@ def test_the_form_makes_every_other_kind_of_alarm(page, visit, board, store_name
         fill(page, {"Name": kind, "For at least (minutes)": "2"} | values)
         press(page, "Save")
         expect(card(page, kind)).to_be_visible()
-        alarm = board.call("GET", f"/v1/stores/{store_name}/alarms/{kind}")
+        alarm = node.call("GET", f"/v1/stores/{store_name}/alarms/{kind}")
         assert (alarm["condition"]["kind"], alarm["for_ms"]) == (kind, 120_000)
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with running(tmp_path, "barn", "boat", "shed") as boards:
-        yield boards
+    with running(tmp_path, "barn", "boat", "shed") as nodes:
+        yield nodes
 
 
-def test_a_killed_board_is_seen_at_once_and_members_can_be_changed(cluster, page, expected_errors) -> None:
+def test_a_killed_node_is_shown_at_once_and_members_can_be_changed(cluster, page, expected_errors) -> None:
     expected_errors.append("503")  # while there is no leader
     until(lambda: all(each.call("GET", "/v1/info")["stores"] for each in cluster))
     leader = cluster[0].call("GET", "/v1/cluster")["leader"]

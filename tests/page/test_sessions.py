@@ -1,4 +1,4 @@
-"""Tokens, several tabs, the keyboard, and a board that goes away."""
+"""Tokens, several tabs, the keyboard, and a node that becomes unreachable."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ from tests.support.fixtures.page import check_view, fill, follow, press
 from tests.support.processes.emulated_board import until
 
 
-def sign_in(tab, board, token: str) -> None:
-    tab.goto(f"{board.url}/#/events")
+def sign_in(tab, node, token: str) -> None:
+    tab.goto(f"{node.url}/#/events")
     fill(tab, {"Token": f" {token} "})
     press(tab, "Sign in")
 
 
-def guarded(page, board) -> None:
-    until(lambda: page.request.get(f"{board.url}/v1/info").status == 401)
+def until_token_required(page, node) -> None:
+    until(lambda: page.request.get(f"{node.url}/v1/info").status == 401)
 
 
-def test_a_token_stays_in_its_tab_until_it_is_revoked(own_board, page, expected_errors) -> None:
+def test_a_token_stays_in_its_tab_until_it_is_revoked(own_node, page, expected_errors) -> None:
     expected_errors.append("401")
-    tokens, urls = TokenFile(own_board.data_dir), []
+    tokens, urls = TokenFile(own_node.data_dir), []
     token = tokens.add("append")
-    guarded(page, own_board)
+    until_token_required(page, own_node)
     page.on("request", lambda request: urls.append(request.url))
-    sign_in(page, own_board, "wrong")
+    sign_in(page, own_node, "wrong")
     expect(page.get_by_role("alert")).to_contain_text("not known here")
     check_view(page, "sign-in")
-    sign_in(page, own_board, token)
+    sign_in(page, own_node, token)
     expect(page.get_by_text("Role: append")).to_be_visible()
     page.reload()
     expect(page.get_by_role("button", name="Append an event")).to_be_visible()
@@ -42,26 +42,26 @@ def test_a_token_stays_in_its_tab_until_it_is_revoked(own_board, page, expected_
     expect(page.get_by_text("no longer accepts this session")).to_be_visible()
 
 
-def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_board, page) -> None:
-    tokens = TokenFile(own_board.data_dir)
+def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_node, page) -> None:
+    tokens = TokenFile(own_node.data_dir)
     admin, limited = tokens.add("admin"), tokens.add("read", streams=["bed-*"])
-    guarded(page, own_board)
-    sign_in(page.context.new_page(), own_board, admin)
-    sign_in(page, own_board, limited)
+    until_token_required(page, own_node)
+    sign_in(page.context.new_page(), own_node, admin)
+    sign_in(page, own_node, limited)
     expect(page.get_by_text("There are no events yet")).to_be_visible()
     page.evaluate(
-        "window.heard = []; import('./page/live.js').then((live) => live.onEvents(new AbortController().signal, "
-        "({events}) => heard.push(...events.map((event) => event.stream_id))))"
+        "window.received = []; import('./page/live.js').then((live) => live.onEvents(new AbortController().signal, "
+        "({events}) => received.push(...events.map((event) => event.stream_id))))"
     )
-    with shoal.sync.connect(own_board.url, token=admin) as store:
+    with shoal.sync.connect(own_node.url, token=admin) as store:
 
-        def heard() -> set[str]:
+        def received() -> set[str]:
             for stream in ("wages", "bed-1"):
                 store.streams.append(stream, ANY_VERSION, [NewEvent("noted", {})])
-            return set(page.evaluate("heard"))
+            return set(page.evaluate("received"))
 
-        until(heard)
-        assert heard() == {"bed-1"}
+        until(received)
+        assert received() == {"bed-1"}
     for view in ("Now", "Events", "Streams", "Subscriptions", "Cluster", "Alarms", "Board"):
         follow(page, view)
         expect(page.locator("h1")).to_have_text(view)
@@ -71,7 +71,7 @@ def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_board
     expect(page.locator("h1")).to_have_text("Sign in")
 
 
-def test_more_tabs_than_connections_are_live_also_after_the_first_closes(page, visit, store) -> None:
+def test_more_tabs_than_connections_stay_live_after_the_first_tab_closes(page, visit, store) -> None:
     visit("events")
     tabs = [page.context.new_page() for _ in range(7)]
     for tab in tabs:
@@ -84,19 +84,19 @@ def test_more_tabs_than_connections_are_live_also_after_the_first_closes(page, v
 
 
 @pytest.mark.parametrize("script", ["", "delete window.SharedWorker"], ids=["shared", "own worker"])
-def test_the_page_says_when_its_board_is_away_and_goes_on_when_it_returns(
-    own_board, page, expected_errors, script
+def test_the_page_reports_an_unreachable_node_and_continues_when_it_returns(
+    own_node, page, expected_errors, script
 ) -> None:
     expected_errors.append("net::ERR_")
     page.add_init_script(script or ";")
-    page.goto(f"{own_board.url}/#/events")
+    page.goto(f"{own_node.url}/#/events")
     expect(page.get_by_text("There are no events yet")).to_be_visible()
-    own_board.process.send_signal(signal.SIGSTOP)
+    own_node.process.send_signal(signal.SIGSTOP)
     expect(page.locator("#status")).to_contain_text("The node does not respond", timeout=4000)
-    own_board.kill()
-    own_board.start()
+    own_node.kill()
+    own_node.start()
     for kind in ("missed", "live"):
-        own_board.call("POST", "/v1/streams/door", [{"event_type": kind, "data": {}}])
+        own_node.call("POST", "/v1/streams/door", [{"event_type": kind, "data": {}}])
         expect(page.get_by_role("link", name=kind)).to_be_visible()
     expect(page.locator("#status")).to_be_empty()
 

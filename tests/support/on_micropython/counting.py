@@ -1,4 +1,4 @@
-"""Device programs whose events are `[run, number]`, so that a test can tell each from all others."""
+"""Device programs whose events are `[run, number]`, so that every event is unique."""
 
 import asyncio
 
@@ -24,7 +24,7 @@ def count(run, events, attempts):
 
 
 def count_until_killed(run):
-    """Record and deliver side by side. Each line says how many events are on flash, and how many are pending."""
+    """Record and deliver concurrently. Each printed line has the numbers of events on flash and still pending."""
     device = Device()
 
     async def record():

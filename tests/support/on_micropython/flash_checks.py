@@ -22,11 +22,8 @@ def _data(delivered, event_type):
 
 def cut_log(progsize, segment_bytes, per_sync, syncs):
     """Cut the power at every write of appending, dropping, trimming and diverging. Returns the number of cuts."""
-    promised = [
-        1,
-        0,
-        0,
-    ]  # the first and the last record that must be there, and the oldest valid index of `ids`
+    # The first and the last record that must be present, and the oldest valid index of `ids`.
+    required = [1, 0, 0]
     ids = []
     per_segment = (segment_bytes - 4) // 46
     payloads = [payload(seq, 40) for seq in range(per_sync * syncs + 1)]
@@ -37,20 +34,20 @@ def cut_log(progsize, segment_bytes, per_sync, syncs):
         ids.append(log.id)
         for turn in range(syncs):
             newest_segment = (log.last + per_sync - 1) // per_segment
-            promised[0] = max(promised[0], (newest_segment - 2) * per_segment + 1)
+            required[0] = max(required[0], (newest_segment - 2) * per_segment + 1)
             assert log.append(payloads[log.last + 1 : log.last + 1 + per_sync]) == per_sync
-            promised[1] = log.last
+            required[1] = log.last
             if turn % 7 == 6:
                 mark = take(log)[1]
-                promised[0] = max(promised[0], mark[0] + 1)
+                required[0] = max(required[0], mark[0] + 1)
                 log.acknowledge(*mark)
             if turn % 11 == 10:
                 log.acknowledge(log.last + 1, 0)
                 ids.append(log.id)
-                promised[2] += 1
+                required[2] += 1
 
     cuts = 0
-    for flash, (first, last, index) in power_cuts(Flash(12, progsize), workload, promised.copy):
+    for flash, (first, last, index) in power_cuts(Flash(12, progsize), workload, required.copy):
         with flash:
             log = Log("log", segment_bytes)
             assert last <= log.last <= last + per_sync

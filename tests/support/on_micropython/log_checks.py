@@ -11,7 +11,7 @@ def payload(number, size=8):
 
 
 def take(log):
-    """The next batch as ([(number, payload)], the mark that a node would answer with)."""
+    """Return the next batch as ([(number, payload)], the mark that a node would respond with)."""
     first, count, crc, data = log.batch()
     found = []
     for seq in range(first, first + count):
@@ -59,7 +59,7 @@ def _six_records():
 
 
 def _survives(expected):
-    """The log delivers the expected records and a new one. Returns the log."""
+    """Check that the log delivers the expected records and a new one. Returns the log."""
     log = Log("log")
     assert log.append([b"new"]) == 1
     assert drain(log) == [(seq, payload(seq)) for seq in expected] + [(log.last, b"new")], expected
@@ -102,7 +102,7 @@ def bit_flips():
 def follows_model(directory, full, steps):
     """Compare the log with a list of segments. A step is "take", "ack", "reopen" or a list of payload sizes."""
     log = Log(directory, 100, 3, full)
-    segments, last, mark, answer = [], 0, 0, (0, 0)
+    segments, last, mark, response = [], 0, 0, (0, 0)
     for step in steps:
         if step == "reopen":
             log, mark = Log(directory, 100, 3, full), 0
@@ -110,10 +110,10 @@ def follows_model(directory, full, steps):
             found, newest = take(log)
             waiting = [segment for segment in segments if segment[-1][0] > mark] + [[]]
             assert found == [record for record in waiting[0] if record[0] > mark]
-            answer = newest if found else answer
+            response = newest if found else response
         elif step == "ack":
-            log.acknowledge(*answer)
-            mark = answer[0]
+            log.acknowledge(*response)
+            mark = response[0]
             segments = [segment for segment in segments[:-1] if segment[-1][0] > mark] + segments[-1:]
         else:
             payloads, before = [payload(last + index, size) for index, size in enumerate(step)], last
