@@ -53,12 +53,12 @@ class Guarded:
     """A node with a few streams, and its tokens by name."""
 
     def __init__(self, board: HttpNode, texts: dict[str, str]) -> None:
-        self.board = board
+        self.http = board
         self._texts = texts
 
     async def call(self, token: str, method: str, path: str, body: Any = None) -> Reply:
         headers = {"Authorization": f"Bearer {self._texts[token]}"}
-        return await self.board.call(method, path, body, headers=headers)
+        return await self.http.call(method, path, body, headers=headers)
 
     async def streams(self, token: str, path: str) -> list[str]:
         """The ids of the streams in a listing."""

@@ -49,7 +49,7 @@ class Guarded:
 
     def __init__(self, served: Served, texts: dict[str, str]) -> None:
         self.subscriptions = served.subscriptions
-        self._board = served.board
+        self._board = served.http
         self._texts = texts
 
     async def call(

@@ -16,7 +16,7 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
     hurry(monkeypatch)
     async with webhook() as hook, webhook() as late, in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3)
-        node = cluster.up["n3"].board
+        node = cluster.up["n3"].http
         await set_alarm(node, "full", {"kind": "disk", "above": 0})
         assert [each["subject"] for each in await shown(node, "full", "firing")] == ["n1", "n2", "n3"]
         hook.status = late.status = 503
@@ -46,7 +46,7 @@ async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
     hurry(monkeypatch)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(4)
-        node = cluster.up["n3"].board
+        node = cluster.up["n3"].http
         await set_alarm(node, "down", {"kind": "away"}, for_ms=5_000)
         await set_alarm(node, "sooner", {"kind": "away"}, for_ms=4_000)
         await cluster.stop("n4")

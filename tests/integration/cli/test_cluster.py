@@ -330,7 +330,7 @@ async def test_doctor_checks_tls_connections_to_the_members_with_the_nodes_keys(
         )
 
     async def steps(code: int) -> dict[str, str]:
-        asked = ("doctor", "--config", str(settings), "--url", leader.board.url, "--json")
+        asked = ("doctor", "--config", str(settings), "--url", leader.http.url, "--json")
         rows = json.loads((await shoal(*asked, code=code)).stdout)["steps"]
         return {row["step"]: row["result"] for row in rows} | {"do": " ".join(row["do"] for row in rows)}
 
@@ -339,7 +339,7 @@ async def test_doctor_checks_tls_connections_to_the_members_with_the_nodes_keys(
     found = await steps(0)
     tls_steps = [f"TLS to {name} at {cluster.peer_address(name)}" for name in ("n1", "n2")]
     assert {found[step] for step in (*tls_steps, "keys", "configuration")} == {"ok"}
-    write(cluster.directory / "tls" / "n1", leader.board.url.removeprefix("http://"))
+    write(cluster.directory / "tls" / "n1", leader.http.url.removeprefix("http://"))
     assert f"write {cluster.peer_address('n1')}" in (await steps(1))["do"]
     await cluster.stop("n2")
     assert (await steps(1))[tls_steps[1]] == "FAILS"
@@ -373,7 +373,7 @@ async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: 
     leader = await cluster.grow(1)
     address = cluster.peer_address("n2")
     asked = asyncio.create_task(
-        shoal("cluster", "add", address, "--adopt", str(alone), "--url", leader.board.url, "--json")
+        shoal("cluster", "add", address, "--adopt", str(alone), "--url", leader.http.url, "--json")
     )
     await until(lambda: not alone.exists() or asked.done())
     await cluster.start("n2")
@@ -381,15 +381,15 @@ async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: 
     assert (adopted["streams"], adopted["events"], adopted["snapshots"]) == (3, 6, 1)
     assert Path(adopted["moved_to"]).name == "alone.adopted-1"
     await until(lambda: voters(leader) == 2)
-    after = (await leader.board.call("GET", "/v1/streams/s")).json["events"]
+    after = (await leader.http.call("GET", "/v1/streams/s")).json["events"]
     kept = ("version", "event_id", "event_type", "data", "metadata", "tags")
     assert [{key: event[key] for key in kept} for event in after] == [
         {key: event[key] for key in kept} for event in before
     ]
     assert [happened(event) for event in after] == [happened(event) for event in before]
-    assert (await leader.board.call("GET", "/v1/streams/s/3")).body.count(long) == 2
-    assert long in (await leader.board.call("GET", "/v1/streams/s/snapshots/2")).body
-    assert len((await leader.board.call("GET", "/v1/stores/other/streams/o")).json["events"]) == 1
+    assert (await leader.http.call("GET", "/v1/streams/s/3")).body.count(long) == 2
+    assert long in (await leader.http.call("GET", "/v1/streams/s/snapshots/2")).body
+    assert len((await leader.http.call("GET", "/v1/stores/other/streams/o")).json["events"]) == 1
 
 
 async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
@@ -405,16 +405,16 @@ async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
         await node.call("PUT", "/v1/stores/other")
         await node.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
     leader = await cluster.grow(1)
-    await leader.board.append("s", 2)
-    await leader.board.append("t", {"event_type": "t", "data": 1, "event_id": "same-t"}, 3)
-    await leader.board.append("u", 1)
-    await leader.board.call("DELETE", "/v1/streams/u?tombstone=true")
-    await leader.board.call("PUT", "/v1/stores/other")
-    await leader.board.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
-    result = await shoal("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.board.url, code=3)
+    await leader.http.append("s", 2)
+    await leader.http.append("t", {"event_type": "t", "data": 1, "event_id": "same-t"}, 3)
+    await leader.http.append("u", 1)
+    await leader.http.call("DELETE", "/v1/streams/u?tombstone=true")
+    await leader.http.call("PUT", "/v1/stores/other")
+    await leader.http.call("POST", "/v1/stores/other/streams/o", [{"event_type": "t", "data": 1}])
+    result = await shoal("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.http.url, code=3)
     assert "4 streams with different events: main/s, main/t, main/u, other/o. Nothing" in result.stderr
     assert alone.exists()
-    assert (await leader.board.call("GET", "/v1/streams/a")).status == 404
+    assert (await leader.http.call("GET", "/v1/streams/a")).status == 404
 
 
 @pytest.mark.soak
@@ -431,18 +431,18 @@ async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_eve
         for version in (0, 1):
             await node.call("PUT", f"/v1/streams/done/snapshots/{version}", {"data": "old"})
     leader = await cluster.grow(1)
-    await leader.board.append("begun", events[0])
-    await leader.board.append("done", *events, 3)
-    await leader.board.call("PUT", "/v1/streams/done/snapshots/1", {"data": "new"})
-    asked = ("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.board.url)
+    await leader.http.append("begun", events[0])
+    await leader.http.append("done", *events, 3)
+    await leader.http.call("PUT", "/v1/streams/done/snapshots/1", {"data": "new"})
+    asked = ("cluster", "add", "n2", "--adopt", str(alone), "--url", leader.http.url)
     result = await shoal(*asked, code=4)
     assert "6 events of 2 streams are in the cluster" in result.stderr
     assert "n2 was not discovered in 0.1 s: start it, then shoal cluster add n2" in result.stderr
     assert not alone.exists()
     for stream, count in (("begun", 3), ("done", 4)):
-        found = (await leader.board.call("GET", f"/v1/streams/{stream}")).json["events"]
+        found = (await leader.http.call("GET", f"/v1/streams/{stream}")).json["events"]
         assert [event["data"] for event in found] == list(range(count))
-    kept = [(await leader.board.call("GET", f"/v1/streams/done/snapshots/{n}")).json["data"] for n in (0, 1)]
+    kept = [(await leader.http.call("GET", f"/v1/streams/done/snapshots/{n}")).json["data"] for n in (0, 1)]
     assert kept == ["old", "new"]
 
 
@@ -452,19 +452,19 @@ async def test_data_of_a_removed_node_is_adopted_but_not_that_of_a_stopped_membe
 ) -> None:
     monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     leader = await cluster.grow(3)
-    await leader.board.append("s", 1)
+    await leader.http.append("s", 1)
     for node_id in cluster.up:
         await cluster.ready(node_id)
     await until(lambda: all(each.node.node.store("main").head == 1 for each in cluster.up.values()))
     data_dir = cluster.directory / "n3"
     await cluster.stop("n3")
-    asked = ("cluster", "add", "n3", "--adopt", str(data_dir), "--url", leader.board.url)
+    asked = ("cluster", "add", "n3", "--adopt", str(data_dir), "--url", leader.http.url)
     result = await shoal(*asked, code=2)
     assert "the data of n3, a member of reef that is down" in result.stderr
     await leader.change("leave", node_id="n3")
-    await leader.board.append("s", 2)
+    await leader.http.append("s", 2)
     result = await shoal(*asked, code=4)
     assert "1 events of 1 streams are in the cluster" in result.stderr
     assert not data_dir.exists()
-    found = (await leader.board.call("GET", "/v1/streams/s")).json["events"]
+    found = (await leader.http.call("GET", "/v1/streams/s")).json["events"]
     assert [event["data"] for event in found] == [1, 2]

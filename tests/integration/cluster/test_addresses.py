@@ -45,7 +45,7 @@ async def test_a_node_with_a_new_address_is_found_through_a_common_peer(cluster:
         # Under load a transfer can time out with an unknown outcome, so check who leads before trying again.
         while core.leader != "n2":
             if core.serves:
-                reply = await first.board.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})
+                reply = await first.http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})
                 assert reply.status in {200, 503}, reply.body
             await asyncio.sleep(0.05)
     await cluster.start("n3", seeds=seeds)
@@ -95,11 +95,11 @@ async def test_recovery_is_refused_while_an_unreachable_node_is_still_running(
     await cluster.start("n2")
     await until(first.node.members.running)
     await until(lambda: first.node.members.margin < 0 and first.node._driver.leader is None)
-    ready = await first.board.call("GET", "/readyz")
+    ready = await first.http.call("GET", "/readyz")
     assert (ready.status, ready.code) == (503, "no-quorum")
     assert f"n2 at {nowhere}" in ready.json["detail"]
     assert "recover" not in ready.json["detail"]
-    refused = await first.board.call("POST", "/v1/cluster/recover", {"node_id": "n1", "cluster_id": "reef"})
+    refused = await first.http.call("POST", "/v1/cluster/recover", {"node_id": "n1", "cluster_id": "reef"})
     assert (refused.status, refused.code) == (400, "invalid-request")
     assert "still run and are connected to this one: n2" in refused.json["detail"]
 
@@ -108,7 +108,7 @@ async def test_an_http_port_given_as_a_peer_address_is_reported_with_the_right_p
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
-    http, peer = first.board.url.removeprefix("http://"), cluster.peer_address("n1")
+    http, peer = first.http.url.removeprefix("http://"), cluster.peer_address("n1")
     await cluster.start("n2", seeds=[http])
     expected = (
         f"{http} is an HTTP port, for clients. The node's port for other nodes is {peer[10:]}: write {peer}"
@@ -116,7 +116,7 @@ async def test_an_http_port_given_as_a_peer_address_is_reported_with_the_right_p
     await until(lambda: expected in str(cluster.up["n2"].node.obstacle()))
     monkeypatch.setattr(members, "DISCOVERY_TIMEOUT_S", 0.5)
     await cluster.ready("n1")
-    joining = await first.board.call("POST", "/v1/cluster/join", {"address": http})
+    joining = await first.http.call("POST", "/v1/cluster/join", {"address": http})
     assert (joining.status, joining.json["detail"]) == (404, expected)
 
 

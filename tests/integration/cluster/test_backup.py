@@ -27,14 +27,14 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 async def back_up(member: Running, path: Path, since: BackupFile | None = None) -> BackupFile:
     """Downloads a backup from a member."""
     query = "" if since is None else f"?since={encode_since(since.since)}"
-    reply = await member.board.call("GET", f"/v1/backup{query}")
+    reply = await member.http.call("GET", f"/v1/backup{query}")
     assert reply.status == 200, reply.body
     path.write_bytes(reply.body)
     return await asyncio.to_thread(BackupFile, path)
 
 
 async def numbers(member: Running) -> list[int]:
-    found = await member.board.call("GET", "/v1/streams/s?limit=100")
+    found = await member.http.call("GET", "/v1/streams/s?limit=100")
     return [event["data"] for event in found.json["events"]]
 
 
@@ -61,11 +61,11 @@ async def test_increments_from_different_members_restore_the_first_node_of_a_new
     )
     chain = []
     for number, member in enumerate((follower, first, follower)):
-        assert (await first.board.append("s", number)).status == 201
+        assert (await first.http.append("s", number)).status == 201
         chain.append(await back_up(member, tmp_path / f"backup-{number}", chain[-1] if chain else None))
-    refused = await cluster.up["w"].board.call("GET", "/v1/backup")
+    refused = await cluster.up["w"].http.call("GET", "/v1/backup")
     assert (refused.status, refused.code) == (503, "unavailable")
-    assert f"({first.board.url})" in refused.json["detail"]
+    assert f"({first.http.url})" in refused.json["detail"]
     await asyncio.to_thread(assert_anonymous, chain, first.node.members.configuration.members)
 
     await cluster.close()
@@ -75,7 +75,7 @@ async def test_increments_from_different_members_restore_the_first_node_of_a_new
     node = await cluster.start("a1", bootstrap_expect=1, seeds=None)
     await cluster.ready("a1")
     assert await numbers(node) == [0, 1, 2]
-    assert (await node.board.append("s", 3)).status == 201
+    assert (await node.http.append("s", 3)).status == 201
     second = await cluster.start("a2")
     await node.change("join", address=cluster.peer_address("a2"))
     # A restored journal begins where the backup ends, so a2 needs a copy.

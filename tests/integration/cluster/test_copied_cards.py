@@ -49,7 +49,7 @@ async def test_copies_of_a_card_report_each_other_until_they_are_renamed(
     for card in ("n1", "n2"):
         await cluster.start(card, bootstrap_expect=2, seeds=addresses)
     for card, other in zip(("n1", "n2"), reversed(addresses), strict=True):
-        server, node = cluster.up[card].board, cluster.up[card].node
+        server, node = cluster.up[card].http, cluster.up[card].node
         await until(node._duplicates.conflict)
         ready = await server.call("GET", "/readyz")
         message = ready.json["detail"]
@@ -78,7 +78,7 @@ async def test_copies_of_a_card_report_each_other_until_they_are_renamed(
 async def test_a_renamed_copy_of_a_member_is_added_as_a_new_node(cluster: InProcessCluster) -> None:
     first = await cluster.start("n1", bootstrap_expect=1)
     await cluster.ready("n1")
-    await first.board.append("s", 1)
+    await first.http.append("s", 1)
     await cluster.stop("n1")
     await asyncio.to_thread(copy_card, cluster, "n1", "n2")
     aside = Path(json.loads((await rename(cluster, "n2", "n2")).stdout)["data_moved_to"])
@@ -88,7 +88,7 @@ async def test_a_renamed_copy_of_a_member_is_added_as_a_new_node(cluster: InProc
     await cluster.ready("n1")
     await first.change("join", address=cluster.peer_address("n2"))
     await cluster.ready("n2")
-    assert (await cluster.up["n2"].board.call("GET", "/v1/streams/s")).status == 200
+    assert (await cluster.up["n2"].http.call("GET", "/v1/streams/s")).status == 200
 
 
 async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcessCluster) -> None:

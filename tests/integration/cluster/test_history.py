@@ -35,14 +35,14 @@ async def test_a_follower_accepts_every_position_that_its_leader_has_returned(
 ) -> None:
     """This includes positions that the follower has not applied yet, even in a local read."""
     leader = await cluster.grow(2)
-    follower = cluster.up["n2"].board
+    follower = cluster.up["n2"].http
     for number in range(20):
-        position = (await leader.board.append("s", number)).json["position"]
+        position = (await leader.http.append("s", number)).json["position"]
         read = await follower.call("GET", f"/v1/events?after={position}&consistency=local")
         assert (read.status, read.json["events"]) == (200, []), read.body
-    for node in (leader.board, follower):
+    for node in (leader.http, follower):
         position = (await node.append("s", 1)).json["position"]
-        for other in (follower, leader.board):
+        for other in (follower, leader.http):
             assert (await other.call("POST", "/v1/append", condition(position))).status == 201
     refused = await follower.call("POST", "/v1/append", condition(1_000))
     assert (refused.status, refused.code) == (400, "invalid-request")
@@ -55,11 +55,11 @@ async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_err
     await cluster.grow()
     leader = await cluster.leader()
     away = next(node_id for node_id in cluster.up if cluster.up[node_id] is not leader)
-    await leader.board.append("s", 1)
+    await leader.http.append("s", 1)
     await until(lambda: cluster.up[away].node.node.store("main").head == 1)
     await cluster.stop(away)
-    await leader.board.append("s", 2, 3)
-    async with shoal.connect(leader.board.url) as before:
+    await leader.http.append("s", 2, 3)
+    async with shoal.connect(leader.http.url) as before:
         page = await before.streams.read_events(ALL)
         assert page.head == 3
 
@@ -70,9 +70,9 @@ async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_err
     await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
     await last.change("recover", node_id=away, cluster_id="reef")
     await cluster.ready(away)
-    assert (await last.board.append("s", "two", "three", "four")).json["position"] == 4
+    assert (await last.http.append("s", "two", "three", "four")).json["position"] == 4
 
-    async with shoal.connect(last.board.url) as after:
+    async with shoal.connect(last.http.url) as after:
         with pytest.raises(OtherHistory):
             await after.streams.read_events(ALL, page.next, history=before.history)
         assert len(await after.streams.read_all()) == 4
@@ -86,5 +86,5 @@ async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_err
     await last.change("join", address=cluster.peer_address("n9"))
     await cluster.ready("n9")
     for member in (last, joined):
-        response = await member.board.call("GET", "/v1/events?after=4", headers={"Shoal-History": history})
+        response = await member.http.call("GET", "/v1/events?after=4", headers={"Shoal-History": history})
         assert (response.status, response.headers["Shoal-History"]) == (200, history)

@@ -35,5 +35,5 @@ async def test_an_event_larger_than_a_frame_does_not_stop_a_new_member_from_catc
         await until(lambda: voters(first) == 2)
         second = cluster.up["n2"]
         await until(lambda: second.node.watch._applied() >= first.node.watch._applied())
-        page = await second.board.call("GET", "/v1/streams/s?from=1&consistency=local")
+        page = await second.http.call("GET", "/v1/streams/s?from=1&consistency=local")
         assert [event["data"] for event in page.json["events"]] == [2]

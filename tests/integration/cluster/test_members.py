@@ -46,13 +46,13 @@ async def test_one_node_grows_to_three(cluster: InProcessCluster) -> None:
     assert view["quorum"] == {"size": 2, "alive": 3, "margin": 1}
     assert (view["status"], view["removed"], view["met"]) == ("", False, [])
     for member in cluster.up.values():
-        assert (await member.board.call("GET", "/readyz")).status == 200
+        assert (await member.http.call("GET", "/readyz")).status == 200
 
 
 async def test_a_member_refuses_to_start_in_single_mode(cluster: InProcessCluster) -> None:
     """In single mode it would accept requests, but could neither lead nor find a leader."""
     leader = await cluster.grow(2)
-    await leader.board.append("s", 1)
+    await leader.http.append("s", 1)
     await cluster.stop("n2")
     with pytest.raises(ConfigError, match=r"of a cluster \(n1, n2\): start it with --mode cluster"):
         await Shoald(configured(cluster.directory / "n2")).__aenter__()
@@ -90,9 +90,9 @@ async def test_a_store_that_is_not_replicated_yet_is_not_reported_as_missing(
     await cluster.grow()
     behind = cluster.up["n2"]
     store = behind.node.node._stores._open.pop("main")  # Simulate a node that has just started.
-    reply = await behind.board.call("GET", "/v1/streams/s?consistency=local")
+    reply = await behind.http.call("GET", "/v1/streams/s?consistency=local")
     assert (reply.status, reply.code) == (503, "no-leader")
-    other = await behind.board.call("GET", "/v1/stores/other/streams/s?consistency=local")
+    other = await behind.http.call("GET", "/v1/stores/other/streams/s?consistency=local")
     assert (other.status, other.code) == (404, "not-found")
     behind.node.node._stores._open["main"] = store
 
@@ -108,7 +108,7 @@ async def test_leadership_is_transferred_to_the_named_member(cluster: InProcessC
     leader = await cluster.grow()
     assert (await leader.change("transfer-leader", node_id="n3"))["leader"] == "n3"
     assert (await cluster.leader()) is cluster.up["n3"]
-    refused = await cluster.up["n3"].board.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n9"})
+    refused = await cluster.up["n3"].http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n9"})
     assert (refused.status, refused.code) == (400, "invalid-request")
 
 
@@ -123,26 +123,26 @@ async def test_a_removed_node_reports_its_removal_and_does_not_disrupt_the_clust
     view = await out.view()
     assert view["removed"]
     assert "move its data directory aside" in view["status"]
-    ready = await out.board.call("GET", "/readyz")
+    ready = await out.http.call("GET", "/readyz")
     assert (ready.status, ready.code) == (503, "unavailable")
     assert "shoal cluster add n3" in ready.json["detail"]
     await until(lambda: "this node was removed from the cluster" in caplog.text)
     term = leader.node._driver.term
     await until(lambda: out.node._driver.core.role == "pre-candidate")  # It tries to start an election.
-    assert (await leader.board.append("s", 1)).status == 201
+    assert (await leader.http.append("s", 1)).status == 201
     assert leader.node._driver.term == term
     assert {m["id"] for m in (await leader.view())["members"]} == {"n1", "n2"}
 
 
 async def test_a_removed_leader_transfers_leadership_and_leaves(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
-    assert (await first.board.append("s", 1)).status == 201
+    assert (await first.http.append("s", 1)).status == 201
     await first.change("leave", node_id="n1")
     await until(lambda: cluster.up["n2"].node._driver.leader in {"n2", "n3"})
     await until(lambda: first.node.watch.removed)
     gone = cluster.up.pop("n1")
     leader = await cluster.leader()
-    assert (await leader.board.append("s", 2)).status == 201
+    assert (await leader.http.append("s", 2)).status == 201
     assert {m["id"] for m in (await leader.view())["members"]} == {"n2", "n3"}
     await gone.stack.aclose()
 
@@ -153,7 +153,7 @@ async def test_a_removed_node_with_its_data_is_not_added_again(cluster: InProces
     await cluster.stop("n3")
     await cluster.start("n3")
     await until(leader.node.members.non_members)
-    refused = await leader.board.call(
+    refused = await leader.http.call(
         "POST", "/v1/cluster/join", {"node_id": "n3", "address": cluster.peer_address("n3")}
     )
     assert (refused.status, refused.code) == (400, "invalid-request")
@@ -184,7 +184,7 @@ async def test_a_discovered_node_that_was_turned_off_is_eventually_forgotten(
 
 async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
-    assert (await leader.board.append("s", 1)).status == 201
+    assert (await leader.http.append("s", 1)).status == 201
     before = leader.node.members.find("n3")
     await cluster.stop("n3")
     await cluster.wipe("n3")
@@ -201,13 +201,13 @@ async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: In
     assert before.incarnation != after.incarnation
     await cluster.ready("n3")
     await until(lambda: back.node.node.store("main").head == 1)
-    read = await back.board.call("GET", "/v1/streams/s?consistency=local")
+    read = await back.http.call("GET", "/v1/streams/s?consistency=local")
     assert [event["data"] for event in read.json["events"]] == [1]
 
 
 async def test_the_name_of_a_running_member_is_refused(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
-    again = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n2"})
+    again = await leader.http.call("POST", "/v1/cluster/join", {"node_id": "n2"})
     assert (again.status, again.code) == (409, "already-exists")
 
 
@@ -229,7 +229,7 @@ async def test_an_undiscovered_node_is_not_added(
 ) -> None:
     monkeypatch.setattr("shoal.cluster.members.DISCOVERY_TIMEOUT_S", 0.05)
     leader = await cluster.grow(1)
-    reply = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n7"})
+    reply = await leader.http.call("POST", "/v1/cluster/join", {"node_id": "n7"})
     assert (reply.status, reply.code) == (404, "not-found")
     assert "mode = cluster" in reply.json["detail"]
 
@@ -237,13 +237,13 @@ async def test_an_undiscovered_node_is_not_added(
 @pytest.mark.parametrize("address", ["garbage", "127.0.0.1:99999", "127.0.0.1"])
 async def test_an_invalid_address_is_refused_immediately(cluster: InProcessCluster, address: str) -> None:
     leader = await cluster.grow(1)
-    reply = await leader.board.call("POST", "/v1/cluster/join", {"address": address})
+    reply = await leader.http.call("POST", "/v1/cluster/join", {"address": address})
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "address")
 
 
 async def test_a_leader_is_not_added_to_itself(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
-    reply = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n1"})
+    reply = await leader.http.call("POST", "/v1/cluster/join", {"node_id": "n1"})
     assert (reply.status, reply.code) == (409, "already-exists")
 
 
@@ -269,7 +269,7 @@ async def test_a_leadership_transfer_that_times_out_has_an_unknown_outcome(
     leader = await cluster.grow()
     driver: Any = cluster.up["n2"].node._driver
     monkeypatch.setattr(driver, "receive", lambda *_: None)  # It receives messages but ignores them.
-    reply = await leader.board.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})
+    reply = await leader.http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})
     assert (reply.status, reply.code, reply.json["outcome"]) == (503, "unavailable", "unknown")
 
 
@@ -279,21 +279,21 @@ async def test_requests_fail_immediately_after_a_long_time_without_a_leader(
     """An immediate refusal shows that the request was not applied, whereas a timeout leaves the outcome unknown."""
     monkeypatch.setattr(leadership, "PATIENCE_MS", 0)
     leader = await cluster.grow()
-    await leader.board.append("s", 1)
+    await leader.http.append("s", 1)
     await cluster.stop("n1")
     await cluster.stop("n3")
     last = cluster.up["n2"]
     await until(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
     for call in (
-        last.board.append("s", 2),
-        last.board.call("GET", "/v1/streams/s"),
-        last.board.call("GET", "/v1/streams/s?consistency=linearizable"),
-        last.board.call("POST", "/v1/cluster/leave", {"node_id": "n3"}),
+        last.http.append("s", 2),
+        last.http.call("GET", "/v1/streams/s"),
+        last.http.call("GET", "/v1/streams/s?consistency=linearizable"),
+        last.http.call("POST", "/v1/cluster/leave", {"node_id": "n3"}),
     ):
         refused = await asyncio.wait_for(call, 2)
         assert (refused.status, refused.code, refused.json["outcome"]) == (503, "no-quorum", "not-applied")
         assert "n1, n3 cannot be reached" in refused.json["detail"]
-    assert (await last.board.call("GET", "/v1/streams/s?consistency=local")).json["version"] == 0
+    assert (await last.http.call("GET", "/v1/streams/s?consistency=local")).json["version"] == 0
 
 
 @pytest.mark.soak
@@ -305,7 +305,7 @@ async def test_a_removed_node_refuses_writes_with_the_reason(
     gone = cluster.up["n3"]
     await leader.change("leave", node_id="n3")
     await until(lambda: gone.node.watch.removed)
-    refused = await asyncio.wait_for(gone.board.append("s", 1), 2)
+    refused = await asyncio.wait_for(gone.http.append("s", 1), 2)
     assert (refused.status, refused.code, refused.json["outcome"]) == (503, "unavailable", "not-applied")
     assert "this node was removed from the cluster" in refused.json["detail"]
 
@@ -322,7 +322,7 @@ async def test_the_last_node_stops_without_waiting_for_a_quorum(cluster: InProce
 
 async def test_the_last_voter_cannot_be_removed(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
-    reply = await leader.board.call("POST", "/v1/cluster/leave", {"node_id": "n1"})
+    reply = await leader.http.call("POST", "/v1/cluster/leave", {"node_id": "n1"})
     assert (reply.status, reply.code) == (400, "invalid-request")
     assert "last voter" in reply.json["detail"]
 
@@ -341,7 +341,7 @@ async def test_a_partly_completed_add_of_a_wiped_node_is_reported(
         raise NoLeader("leadership changed meanwhile")
 
     monkeypatch.setattr(membership, "with_learner", refuses)
-    reply = await leader.board.call("POST", "/v1/cluster/join", {"node_id": "n3"})
+    reply = await leader.http.call("POST", "/v1/cluster/join", {"node_id": "n3"})
     assert (reply.status, reply.json["outcome"]) == (503, "unknown")
     assert "Add it again" in reply.json["detail"]
     monkeypatch.undo()
@@ -366,14 +366,14 @@ async def test_an_exception_in_the_periodic_task_stops_the_node(
 
 async def test_a_follower_reports_the_progress_of_every_member(cluster: InProcessCluster) -> None:
     await cluster.grow(2)
-    view = (await cluster.up["n2"].board.call("GET", "/v1/cluster/progress")).json
+    view = (await cluster.up["n2"].http.call("GET", "/v1/cluster/progress")).json
     assert view["node_id"] == "n1"
     assert [member["match_index"] > 0 for member in view["members"]] == [True, True]
 
 
 async def test_a_new_cluster_begins_at_the_latest_feature_level(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
-    level = await leader.board.call("GET", "/v1/cluster/level")
+    level = await leader.http.call("GET", "/v1/cluster/level")
     assert level.json == {
         "confirmed": feature_levels.LATEST_LEVEL,
         "latest": feature_levels.LATEST_LEVEL,
@@ -392,7 +392,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     monkeypatch.setattr(feature_levels, "LATEST_LEVEL", later)
     monkeypatch.setitem(SCHEMAS, later, SCHEMAS[now])
     monkeypatch.setitem(feature_levels.CHANGES, later, ("Everything is new.",))
-    asked = await cluster.up["n2"].board.call("GET", "/v1/cluster/level")
+    asked = await cluster.up["n2"].http.call("GET", "/v1/cluster/level")
     assert asked.json["changes"] == ["Everything is new."]
     assert asked.json["waits_for"] == [
         f"n2 runs a release that supports levels up to {now}",
@@ -403,7 +403,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     assert refusal is not None
     assert refusal.reason == OLD_RELEASE
     await members.reconcile()
-    early = await leader.board.call("POST", "/v1/cluster/confirm", {"level": later})
+    early = await leader.http.call("POST", "/v1/cluster/confirm", {"level": later})
     assert (early.status, early.json["outcome"]) == (503, "not-applied")
     assert "n2 runs a release" in early.json["detail"]
     monkeypatch.setattr(cluster_node, "LATEST_LEVEL", later)
@@ -413,14 +413,14 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
         await cluster.ready(node_id)
     await members.reconcile()
     assert members.configuration.feature_level == now, "nobody has confirmed it"
-    other = await leader.board.call("POST", "/v1/cluster/confirm", {"level": now})
+    other = await leader.http.call("POST", "/v1/cluster/confirm", {"level": now})
     assert (other.status, other.code) == (400, "invalid-request")
     for _ in range(2):  # Confirming is idempotent.
-        confirmed = await cluster.up["n2"].board.call("POST", "/v1/cluster/confirm", {"level": later})
+        confirmed = await cluster.up["n2"].http.call("POST", "/v1/cluster/confirm", {"level": later})
         assert (confirmed.status, confirmed.json["confirmed"]) == (200, later)
     monkeypatch.setattr(cluster_node, "LATEST_LEVEL", now)
     await cluster.start("n4")
-    old = await leader.board.call("POST", "/v1/cluster/join", {"address": cluster.peer_address("n4")})
+    old = await leader.http.call("POST", "/v1/cluster/join", {"address": cluster.peer_address("n4")})
     assert (old.status, old.code) == (400, "invalid-request")
     assert "install shoal" in old.json["detail"]
     await until(lambda: cluster.up["n2"].node.members.configuration.feature_level == later)

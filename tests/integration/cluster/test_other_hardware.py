@@ -50,7 +50,7 @@ def waits(member: Member) -> bool:
 
 async def shoal(member: Member, *arguments: str) -> str:
     """Runs a command against one node and returns its output."""
-    result = await asyncio.to_thread(run, *arguments, "--url", member.board.url)
+    result = await asyncio.to_thread(run, *arguments, "--url", member.http.url)
     return result.stdout + result.stderr
 
 
@@ -61,11 +61,11 @@ async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any
     before = cluster.peer_address("n3")
     third = await move(cluster, "n3")
     await until(lambda: waits(third))
-    await first.board.append("s", 1)
+    await first.http.append("s", 1)
     message = third.node.view()["conflict"]
     assert f"it is at {cluster.peer_address('n3')}, and was at {before}. Until you accept that" in message
     assert "`shoal cluster accept n3`" in message
-    ready = await third.board.call("GET", "/readyz")
+    ready = await third.http.call("GET", "/readyz")
     assert (ready.status, ready.json["detail"]) == (503, message)
     await until(lambda: message in caplog.text)
     for member in (first, third):
@@ -118,7 +118,7 @@ async def test_a_waiting_member_acknowledges_nothing_to_nodes_that_would_count_i
     third = await move(cluster, "n3")
     await until(lambda: first.node.is_alive("n3") and third.node.is_alive("n1"))
     had = third.node._driver.core.log.last_index
-    await first.board.append("s", 1)
+    await first.http.append("s", 1)
     await cluster.stop("n2")
     await until(lambda: first.node._driver.leader is None)  # The leader has lost its quorum.
     assert (waits(third), third.node._driver.core.log.last_index) == (True, had)
@@ -131,7 +131,7 @@ async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(
     cluster: InProcessCluster,
 ) -> None:
     first = await cluster.grow()
-    await first.board.append("s", 1)
+    await first.http.append("s", 1)
     for node_id in ("n1", "n2", "n3"):
         await cluster.stop(node_id)
         cluster.serials[node_id] = (f"another board for {node_id}",)
@@ -143,7 +143,7 @@ async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(
         await members[0].change("accept", node_id=node_id)
     for node_id in cluster.up:
         await cluster.ready(node_id)
-    assert (await members[0].board.call("GET", "/v1/streams/s")).status == 200
+    assert (await members[0].http.call("GET", "/v1/streams/s")).status == 200
 
 
 @pytest.mark.soak
@@ -153,10 +153,10 @@ async def test_recovery_is_not_suggested_when_a_member_only_waits_to_be_accepted
     first = await cluster.grow(2)
     await move(cluster, "n2")
     await until(lambda: "needed" in str(first.node.obstacle()) and first.node.view()["conflict"])
-    ready = await first.board.call("GET", "/readyz")
+    ready = await first.http.call("GET", "/readyz")
     assert (ready.code, "shoal cluster accept n2" in ready.json["detail"]) == ("no-quorum", True)
     assert "recover" not in ready.json["detail"]
-    refused = await first.board.call("POST", "/v1/cluster/recover", {"node_id": "n1", "cluster_id": "reef"})
+    refused = await first.http.call("POST", "/v1/cluster/recover", {"node_id": "n1", "cluster_id": "reef"})
     assert (refused.status, "shoal cluster accept n2" in refused.json["detail"]) == (400, True)
     await first.change("accept", node_id="n2")
     for node_id in cluster.up:
@@ -213,7 +213,7 @@ async def test_an_old_copy_on_other_hardware_is_accepted_and_catches_up(
     await asyncio.to_thread(shutil.copytree, cluster.directory / "n3", image)
     await cluster.start("n3")
     await cluster.ready("n3")
-    await first.board.append("s", 1)
+    await first.http.append("s", 1)
     await cluster.stop("n3")
     await cluster.wipe("n3")
     image.rename(cluster.directory / "n3")
@@ -224,4 +224,4 @@ async def test_an_old_copy_on_other_hardware_is_accepted_and_catches_up(
     await first.change("accept", node_id="n3")
     await until(lambda: not third.node.stale_members.instance.forgot and voters(first) == 3)
     await cluster.ready("n3")
-    assert (await third.board.call("GET", "/v1/streams/s")).status == 200
+    assert (await third.http.call("GET", "/v1/streams/s")).status == 200

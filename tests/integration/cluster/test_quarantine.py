@@ -24,7 +24,7 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 
 async def append(member: Member, count: int, first: int = 0) -> None:
     for number in range(first, first + count):
-        reply = await member.board.append("s", number)
+        reply = await member.http.append("s", number)
         assert reply.status == 201, reply.body
 
 
@@ -52,10 +52,10 @@ async def quarantined(cluster: InProcessCluster) -> Member:
 async def test_a_diverged_node_stops_and_rejoins_with_a_copy(cluster: InProcessCluster) -> None:
     first = await quarantined(cluster)
     back = await cluster.start("n3")
-    refused = await back.board.call("GET", LOCAL)
+    refused = await back.http.call("GET", LOCAL)
     assert (refused.status, refused.code) == (503, "unavailable")
     assert "Ask n1 (http" in refused.json["detail"]
-    assert (await back.board.call("GET", "/readyz")).status == 503
+    assert (await back.http.call("GET", "/readyz")).status == 503
     assert "copied from the leader" in (await back.view())["status"]
     await until(back.node.must_reopen.is_set)
     await cluster.stop("n3")
@@ -66,7 +66,7 @@ async def test_a_diverged_node_stops_and_rejoins_with_a_copy(cluster: InProcessC
             back.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
         )
     )
-    events = (await back.board.call("GET", LOCAL)).json["events"]
+    events = (await back.http.call("GET", LOCAL)).json["events"]
     assert [event["data"] for event in events] == list(range(18))
     assert not (cluster.directory / "n3" / "db" / "HOLLOW").exists()
     assert list((cluster.directory / "n3" / "db").glob("quarantine-*/DIVERGED"))
@@ -102,7 +102,7 @@ async def test_a_node_with_damaged_databases_rejoins_with_a_copy(cluster: InProc
     """The node's journal is truncated, so only the other members have all the data."""
     first = await cluster.grow(**{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 10})
     for number in range(150):
-        assert (await first.board.append("s", "x" * 1_000 + str(number))).status == 201
+        assert (await first.http.append("s", "x" * 1_000 + str(number))).status == 201
     damaged = cluster.up["n3"].node.node
     await until(lambda: damaged._journal.first_index > 1)
     await cluster.stop("n3")
@@ -122,5 +122,5 @@ async def test_a_node_with_damaged_databases_rejoins_with_a_copy(cluster: InProc
             back.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
         )
     )
-    page = (await back.board.call("GET", f"{LOCAL}&limit=1000")).json
+    page = (await back.http.call("GET", f"{LOCAL}&limit=1000")).json
     assert [event["version"] for event in page["events"]] == list(range(150))

@@ -28,19 +28,19 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
     await cluster.grow()
     leader = await cluster.leader()
     for number in range(5):
-        assert (await leader.board.append("s", number)).status == 201
+        assert (await leader.http.append("s", number)).status == 201
     last = cluster.up["n2"]
     await until(lambda: last.node.node.sequencer.decider.applied_index == leader.node._driver.commit_index)
     await destroy(cluster, "n1", "n3")
     await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
-    ready = await last.board.call("GET", "/readyz")
+    ready = await last.http.call("GET", "/readyz")
     assert (ready.status, ready.code) == (503, "no-quorum")
     assert "shoal cluster recover" in ready.json["detail"]
 
     view = await last.change("recover", node_id="n2", cluster_id="reef")
     assert [member["id"] for member in view["members"]] == ["n2"]
     await cluster.ready("n2")
-    assert (await last.board.append("s", 5)).status == 201
+    assert (await last.http.append("s", 5)).status == 201
 
     await cluster.stop("n2")
     last = await cluster.start("n2")  # The recovery survives a restart.
@@ -52,7 +52,7 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
     await until(lambda: voters(last) == 3)
     for node_id in ("n1", "n2", "n4"):
         await until(lambda node_id=node_id: cluster.up[node_id].node.node.store("main").head == 6)  # type: ignore[misc] # default argument
-        read = await cluster.up[node_id].board.call("GET", "/v1/streams/s?consistency=local")
+        read = await cluster.up[node_id].http.call("GET", "/v1/streams/s?consistency=local")
         assert [event["data"] for event in read.json["events"]] == list(range(6))
 
 
@@ -68,7 +68,7 @@ async def test_recovery_is_refused_with_wrong_names_or_a_quorum(
     cluster: InProcessCluster, body: dict[str, Any], text: str
 ) -> None:
     leader = await cluster.grow(2)
-    refused = await leader.board.call("POST", "/v1/cluster/recover", body)
+    refused = await leader.http.call("POST", "/v1/cluster/recover", body)
     assert (refused.status, refused.code) == (400, "invalid-request")
     assert text in refused.json["detail"]
     assert voters(leader) == 2
@@ -85,7 +85,7 @@ async def test_a_node_that_the_others_removed_cannot_be_recovered(
     await until(lambda: out.node.watch.removed)
     assert out.node.members.find("n3") is not None
     await until(lambda: out.node.members.margin < 0)
-    refused = await out.board.call("POST", "/v1/cluster/recover", {"node_id": "n3", "cluster_id": "reef"})
+    refused = await out.http.call("POST", "/v1/cluster/recover", {"node_id": "n3", "cluster_id": "reef"})
     assert (refused.status, refused.code) == (400, "invalid-request")
     assert "report that this node was removed" in refused.json["detail"]
     assert voters(leader) == 2
@@ -102,14 +102,14 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster
     leader = await cluster.grow(2)
     telemetry.attach("test", names, lambda event, *_: received.append(event[2:]))
     try:
-        page = (await leader.board.call("GET", "/metrics")).body.decode()
+        page = (await leader.http.call("GET", "/metrics")).body.decode()
         assert "shoal_is_leader 1.0" in page
         assert "shoal_quorum_margin 0.0" in page
         assert "shoal_peers_connected 1.0" in page
         assert 'shoal_follower_lag_entries{node="n2"}' in page
         await cluster.stop("n2")
         await until(lambda: ("quorum", "lost") in received and ("node", "down") in received)
-        page = (await leader.board.call("GET", "/metrics")).body.decode()
+        page = (await leader.http.call("GET", "/metrics")).body.decode()
         assert "shoal_quorum_margin -1.0" in page
         await cluster.start("n2")
         await until(lambda: ("quorum", "restored") in received and ("node", "up") in received)

@@ -33,7 +33,7 @@ class Image:
 
 async def streams_of(cluster: InProcessCluster, node_id: str) -> list[int]:
     """The statuses that a node returns for the stream `kept` and for a stream that does not exist."""
-    node = cluster.up[node_id].board
+    node = cluster.up[node_id].http
     return [(await node.call("GET", f"/v1/streams/{name}")).status for name in ("kept", "unknown")]
 
 
@@ -45,7 +45,7 @@ async def grow_and_forget(cluster: InProcessCluster) -> None:
     await cluster.start("n2")
     await cluster.ready("n2")
     await cluster.stop("n3")
-    await first.board.append("kept", 1)
+    await first.http.append("kept", 1)
     await cluster.stop("n2")
     image.put_back()
 
@@ -75,7 +75,7 @@ async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event
     second, third = await cluster.start("n2"), await cluster.start("n3")
     await until(lambda: second.node._driver.leader or second.node.stale_members.instance.forgot)
     assert (second.node._driver.leader, third.node._driver.leader) == (None, None)
-    ready = await second.board.call("GET", "/readyz")
+    ready = await second.http.call("GET", "/readyz")
     assert (ready.status, "lacks entries that it had acknowledged" in ready.json["detail"]) == (503, True)
     await cluster.start("n1")
     await assert_all_caught_up(cluster)
@@ -107,7 +107,7 @@ async def test_an_old_image_in_a_cluster_of_two_catches_up_automatically(cluster
     image = Image(cluster, "n2")
     await cluster.start("n2")
     await cluster.ready("n2")
-    await first.board.append("kept", 1)
+    await first.http.append("kept", 1)
     await cluster.stop("n2")
     image.put_back()
     await cluster.start("n2")

@@ -48,7 +48,7 @@ def known(member: Member) -> Any:
 async def stays_open(member: Member, call: asyncio.Task[Any]) -> None:
     """Checks that a call is still pending after the node has had time to respond to it."""
     for _ in range(3):
-        assert (await member.board.call("GET", "/livez")).status == 200
+        assert (await member.http.call("GET", "/livez")).status == 200
     assert not call.done(), call.result().body
 
 
@@ -56,20 +56,20 @@ async def test_an_extended_lease_survives_a_leader_change(
     cluster: InProcessCluster,
 ) -> None:
     leader = await cluster.grow()
-    await leader.board.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
-    await leader.board.append("orders", 1, 2)
-    pulled = await leader.board.call("POST", f"{ONE}/pull", {"consumer": "slow", "wait_ms": 5_000})
+    await leader.http.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
+    await leader.http.append("orders", 1, 2)
+    pulled = await leader.http.call("POST", f"{ONE}/pull", {"consumer": "slow", "wait_ms": 5_000})
     slow, quick = [event["lease"] for event in pulled.json["events"]]
-    assert (await leader.board.call("POST", f"{ONE}/extend", {"leases": [slow]})).status == 200
+    assert (await leader.http.call("POST", f"{ONE}/extend", {"leases": [slow]})).status == 200
     await cluster.stop("n1")
     leader = await cluster.leader()
-    others = await leader.board.call("POST", f"{ONE}/pull", {"consumer": "other", "wait_ms": 5_000})
+    others = await leader.http.call("POST", f"{ONE}/pull", {"consumer": "other", "wait_ms": 5_000})
     assert [event["position"] for event in others.json["events"]] == [2]
-    assert (await leader.board.call("POST", f"{ONE}/ack", {"leases": [quick]})).code == "lease-expired"
+    assert (await leader.http.call("POST", f"{ONE}/ack", {"leases": [quick]})).code == "lease-expired"
     for what in ("extend", "extend", "ack"):
-        assert (await leader.board.call("POST", f"{ONE}/{what}", {"leases": [slow]})).status == 200
+        assert (await leader.http.call("POST", f"{ONE}/{what}", {"leases": [slow]})).status == 200
     others = [event["lease"] for event in others.json["events"]]
-    assert (await leader.board.call("POST", f"{ONE}/ack", {"leases": others})).json == {"checkpoint": 2}
+    assert (await leader.http.call("POST", f"{ONE}/ack", {"leases": others})).json == {"checkpoint": 2}
 
 
 COMMANDS = [
@@ -89,8 +89,8 @@ async def test_a_follower_that_lags_misses_no_subscription(
     leader = await cluster.grow()
     follower = cluster.up["n2"]
     resume = lag(follower)
-    assert (await leader.board.call("PUT", ONE, ALL)).status == 201
-    call = asyncio.create_task(follower.board.call(method, ONE + path, body))
+    assert (await leader.http.call("PUT", ONE, ALL)).status == 201
+    call = asyncio.create_task(follower.http.call(method, ONE + path, body))
     await stays_open(follower, call)
     resume()
     assert (await call).status == status, (await call).body
@@ -102,8 +102,8 @@ async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
     """The followers may commit and respond before the leader has written to its own disk."""
     leader = await cluster.grow()
     resume = lag(leader)
-    assert (await cluster.up["n2"].board.call("PUT", ONE, ALL)).status == 201
-    pull = asyncio.create_task(leader.board.call("POST", f"{ONE}/pull", {"wait_ms": 0}))
+    assert (await cluster.up["n2"].http.call("PUT", ONE, ALL)).status == 201
+    pull = asyncio.create_task(leader.http.call("POST", f"{ONE}/pull", {"wait_ms": 0}))
     await stays_open(leader, pull)
     resume()
     assert (await pull).json == {"events": []}
@@ -115,19 +115,19 @@ async def test_a_missing_subscription_is_reported_as_not_found_on_every_node(
     await cluster.grow(2)
     for member in cluster.up.values():
         for method, path, body in (("DELETE", "", None), ("POST", "/pull", {"wait_ms": 0})):
-            assert (await member.board.call(method, ONE + path, body)).code == "not-found"
+            assert (await member.http.call(method, ONE + path, body)).code == "not-found"
 
 
 async def test_concurrent_changes_of_different_options_are_all_kept(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
-    await leader.board.call("PUT", ONE, ALL)
+    await leader.http.call("PUT", ONE, ALL)
     await until(lambda: all("s" in known(each) for each in cluster.up.values()))
     changes = {"n1": {"max_retries": 7}, "n2": {"ack_timeout_ms": 7_000}, "n3": {"max_in_flight": 77}}
     responses = await asyncio.gather(
-        *(cluster.up[node_id].board.call("PATCH", ONE, change) for node_id, change in changes.items())
+        *(cluster.up[node_id].http.call("PATCH", ONE, change) for node_id, change in changes.items())
     )
     assert [response.status for response in responses] == [200, 200, 200]
-    found = (await leader.board.call("GET", f"{ONE}?consistency=local")).json
+    found = (await leader.http.call("GET", f"{ONE}?consistency=local")).json
     for change in changes.values():
         assert found | change == found
 
@@ -135,13 +135,13 @@ async def test_concurrent_changes_of_different_options_are_all_kept(cluster: InP
 async def test_what_was_parked_through_another_node_is_replayed(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
-    await leader.board.call("PUT", ONE, ALL)
-    await leader.board.append("orders", 1)
-    pulled = (await leader.board.call("POST", f"{ONE}/pull", {"wait_ms": 5_000})).json["events"]
+    await leader.http.call("PUT", ONE, ALL)
+    await leader.http.append("orders", 1)
+    pulled = (await leader.http.call("POST", f"{ONE}/pull", {"wait_ms": 5_000})).json["events"]
     resume = lag(follower)
     parked = {"leases": [event["lease"] for event in pulled], "action": "park"}
-    assert (await leader.board.call("POST", f"{ONE}/nack", parked)).status == 200
-    replay = asyncio.create_task(follower.board.call("POST", f"{ONE}/parked/replay"))
+    assert (await leader.http.call("POST", f"{ONE}/nack", parked)).status == 200
+    replay = asyncio.create_task(follower.http.call("POST", f"{ONE}/parked/replay"))
     await stays_open(follower, replay)
     resume()
     assert (await replay).json == {"replayed": 1}
@@ -157,16 +157,16 @@ async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_
     # The second token enables authentication on the leader too.
     admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n2", "append", ["pub"])
-    assert (await leader.board.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
+    assert (await leader.http.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
     await until(lambda: "s" in known(follower))
     resume = lag(follower)
-    await leader.board.call("DELETE", ONE, headers=admin)
-    await leader.board.call("PUT", ONE, ALL, headers=admin)
-    call = asyncio.create_task(follower.board.call(method, ONE + path, body, headers=bearer(text)))
+    await leader.http.call("DELETE", ONE, headers=admin)
+    await leader.http.call("PUT", ONE, ALL, headers=admin)
+    call = asyncio.create_task(follower.http.call(method, ONE + path, body, headers=bearer(text)))
     await stays_open(follower, call)
     resume()
     assert ((await call).status, (await call).code) == (403, "forbidden")
-    left = (await leader.board.call("GET", f"{ONE}?consistency=local", headers=admin)).json
+    left = (await leader.http.call("GET", f"{ONE}?consistency=local", headers=admin)).json
     assert (left["type"], left["max_retries"], left["checkpoint"]) == ("all", 10, 0)
 
 
@@ -176,26 +176,26 @@ async def test_a_command_in_flight_applies_only_to_the_subscription_that_was_che
 ) -> None:
     leader = await cluster.grow()
     follower = cluster.up["n2"]
-    await leader.board.call("PUT", ONE, PUBLIC)
+    await leader.http.call("PUT", ONE, PUBLIC)
     await until(lambda: "s" in known(follower))
     sequencer: Any = leader.node.node.sequencer
     take, held = sequencer.followers.take, []
     monkeypatch.setattr(sequencer.followers, "take", lambda *forwarded: held.append(forwarded))
-    call = asyncio.create_task(follower.board.call(method, ONE + path, body))
+    call = asyncio.create_task(follower.http.call(method, ONE + path, body))
     await until(lambda: held)
-    await leader.board.call("DELETE", ONE)
-    await leader.board.call("PUT", ONE, PUBLIC)
+    await leader.http.call("DELETE", ONE)
+    await leader.http.call("PUT", ONE, PUBLIC)
     monkeypatch.undo()
     for forwarded in held:
         take(*forwarded)
     assert ((await call).status, (await call).code) == (404, "not-found")
-    assert (await follower.board.call(method, ONE + path, body)).status == status
+    assert (await follower.http.call(method, ONE + path, body)).status == status
 
 
 async def test_a_token_for_some_streams_pulls_from_no_other_subscription_with_a_slow_body(
     cluster: InProcessCluster,
 ) -> None:
-    node = (await cluster.grow(1)).board
+    node = (await cluster.grow(1)).http
     admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n1", "read", ["pub"])
     assert (await node.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
@@ -219,7 +219,7 @@ async def test_a_waiting_pull_reads_only_the_subscription_that_was_checked(
 ) -> None:
     """Other work on the event loop runs before the check or after the lease, never between them."""
     leader = await cluster.grow(1)
-    node, memory = leader.board, known(leader)
+    node, memory = leader.http, known(leader)
     admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n1", "read", ["pub"])
     await node.call("PUT", ONE, PUBLIC, headers=admin)

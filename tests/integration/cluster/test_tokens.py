@@ -49,7 +49,7 @@ def place(member: Member) -> Path:
 
 async def lets_in(member: Member, token: str | None) -> bool:
     headers = {} if token is None else bearer(token)
-    return (await member.board.call("GET", INFO, headers=headers)).status == 200
+    return (await member.http.call("GET", INFO, headers=headers)).status == 200
 
 
 async def join(cluster: InProcessCluster, first: Member, node_id: str, token: str, **more: str) -> Member:
@@ -58,7 +58,7 @@ async def join(cluster: InProcessCluster, first: Member, node_id: str, token: st
     asked = {"address": cluster.peer_address(node_id), **more}
     async with asyncio.timeout(PATIENCE_S):
         while True:
-            reply = await first.board.call("POST", "/v1/cluster/join", asked, headers=bearer(token))
+            reply = await first.http.call("POST", "/v1/cluster/join", asked, headers=bearer(token))
             if reply.status != 503:
                 break
             await asyncio.sleep(0.05)
@@ -259,7 +259,7 @@ async def test_a_node_that_catches_up_by_copy_has_the_current_tokens(cluster: In
     await revoke(place(first), revoked)
     await until_known(cluster.up.values(), revoked, known=False)
     for _ in range(30):
-        reply = await first.board.append("s", "x" * 8_000, headers=bearer(good))
+        reply = await first.http.append("s", "x" * 8_000, headers=bearer(good))
         assert reply.status == 201, reply.body
     await until(lambda: first.node.node._journal.first_index > 1)
     await join(cluster, first, "n3", good)
@@ -320,7 +320,7 @@ async def test_tokens_are_local_until_the_level_is_confirmed_and_revocations_the
     await revoke(place(first), own)
     await until_known([cluster.up["n2"]], own)
     assert not (await record_of(first)).shared
-    confirmed = await first.board.call("POST", "/v1/cluster/confirm", {"level": 2}, headers=bearer(common))
+    confirmed = await first.http.call("POST", "/v1/cluster/confirm", {"level": 2}, headers=bearer(common))
     assert confirmed.status == 200, confirmed.body
     await until_known(cluster.up.values(), third)
     await until_known(cluster.up.values(), own, known=False)
@@ -365,7 +365,7 @@ async def test_a_backup_of_a_cluster_has_no_tokens(cluster: InProcessCluster, tm
     kept = await asyncio.to_thread(TokenFile(place(first)).tokens)
     await revoke(place(first), revoked)
     await until_known(cluster.up.values(), revoked, known=False)
-    backup = await first.board.call("GET", "/v1/backup", headers=bearer(token))
+    backup = await first.http.call("GET", "/v1/backup", headers=bearer(token))
     assert backup.status == 200
     assert not [each.id for each in kept if each.id.encode() in backup.body]
     await asyncio.to_thread((tmp_path / "backup").write_bytes, backup.body)

@@ -34,12 +34,12 @@ async def site(cluster: InProcessCluster, **values: object) -> Member:
 
 async def append(member: Member, count: int, first: int = 0) -> None:
     for number in range(first, first + count):
-        reply = await member.board.append("s", f"{number} {EVENT}")
+        reply = await member.http.append("s", f"{number} {EVENT}")
         assert reply.status == 201, reply.body
 
 
 async def numbers(member: Member) -> list[int]:
-    found = (await member.board.call("GET", ALL)).json["events"]
+    found = (await member.http.call("GET", ALL)).json["events"]
     return [int(event["data"].split()[0]) for event in found]
 
 
@@ -69,16 +69,16 @@ async def test_the_witness_reports_its_role_and_serves_no_store(cluster: InProce
     first = await site(cluster)
     await append(first, 1)
     witness = cluster.up["w"]
-    ready = await witness.board.call("GET", "/readyz")
+    ready = await witness.http.call("GET", "/readyz")
     assert (ready.status, ready.json["role"]) == (200, "witness")
     for method, path in (
         ("GET", "/v1/streams/s?consistency=local"),
         ("PUT", "/v1/stores/more"),
         ("DELETE", "/v1/stores/main"),
     ):
-        refused = await witness.board.call(method, path)
+        refused = await witness.http.call(method, path)
         assert (refused.status, refused.code) == (503, "unavailable")
-        assert f"n1 ({first.board.url}), n2 (" in refused.json["detail"]
+        assert f"n1 ({first.http.url}), n2 (" in refused.json["detail"]
     view = await witness.view()
     assert (view["role"], view["status"]) == ("witness", "")
     assert {m["id"]: m["role"] for m in view["members"]}["w"] == "witness"
@@ -87,7 +87,7 @@ async def test_the_witness_reports_its_role_and_serves_no_store(cluster: InProce
             witness.node.node.journal_only.applied_index == first.node.node.sequencer.decider.applied_index
         )
     )
-    assert (await witness.board.call("GET", "/v1/stores")).json["stores"] == []
+    assert (await witness.http.call("GET", "/v1/stores")).json["stores"] == []
 
 
 @pytest.mark.soak
@@ -210,7 +210,7 @@ async def fill(node: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]
     limit = witness.node.node.journal_only
     stored = 0
     while True:
-        appending = asyncio.ensure_future(node.board.append("s", f"{stored} {EVENT}"))
+        appending = asyncio.ensure_future(node.http.append("s", f"{stored} {EVENT}"))
         await until(lambda: appending.done() or limit.full)  # noqa: B023 - used within this iteration
         stored += appending.done()
         if limit.full:

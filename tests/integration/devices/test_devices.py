@@ -48,7 +48,7 @@ async def pump(node, clock):
 
 
 def diverged(sender):
-    return Sender(sender.board, sender.name, parent=sender.log)
+    return Sender(sender.http, sender.name, parent=sender.log)
 
 
 async def entries(node):
@@ -60,13 +60,13 @@ async def test_repeated_and_overlapping_batches_are_stored_once(pump):
     assert await pump.send(1, 2) == (200, 2)
     assert await pump.send(1, 2, 3) == (200, 3)
     assert await pump.send(1, 2, 3, 4, first=4) == (200, 4)
-    before = await entries(pump.board)
+    before = await entries(pump.http)
     assert await pump.send(1, 2) == await pump.send() == (200, 4)
     last = (await pump.events())[-1]
     assert last["event_id"] == f"{pump.name}/{pump.log}/4"
     assert last["metadata"] == {"device": pump.name, "crc": (await pump.ask()).crc, "time_quality": "node"}
     assert await pump.stored() == [1, 2, 3, 4]
-    assert await entries(pump.board) == before
+    assert await entries(pump.http) == before
 
 
 async def test_events_keep_the_order_of_the_log_across_streams(pump):
@@ -103,13 +103,13 @@ async def test_an_image_that_is_restored_twice_loses_and_repeats_nothing(pump):
 
 async def test_a_log_with_an_unknown_parent_has_a_gap_unless_it_continues_a_known_one(pump):
     await pump.send(1, 2)
-    await Sender(pump.board, pump.name, parent="11" * 8).send(1, 2, 3, first=2)
-    await Sender(pump.board, pump.name, parent="22" * 8).send(10, 20, first=2)
+    await Sender(pump.http, pump.name, parent="11" * 8).send(1, 2, 3, first=2)
+    await Sender(pump.http, pump.name, parent="22" * 8).send(10, 20, first=2)
     assert await pump.stored() == [1, 2, "device.diverged", 3, "device.diverged", "device.gap", 20]
 
 
 async def test_two_devices_with_one_name_are_reported_once_an_hour(pump, clock):
-    twin = Sender(pump.board, pump.name)
+    twin = Sender(pump.http, pump.name)
     for count in (1, 2):
         await pump.send(*[1] * count)
         await twin.send(*[2] * count)
@@ -121,14 +121,14 @@ async def test_two_devices_with_one_name_are_reported_once_an_hour(pump, clock):
 async def test_a_log_whose_mark_was_forgotten_is_not_stored_again(pump, monkeypatch):
     monkeypatch.setattr(log_progress, "LOGS_MAX", 1)
     await pump.send(1)
-    await Sender(pump.board, pump.name).send(10)
+    await Sender(pump.http, pump.name).send(10)
     assert (await pump.ask()).hwm == 0
     assert await pump.send(1, 2) == (200, 2)
     assert await pump.stored() == [1, 10, 2]
 
 
 async def test_a_record_that_cannot_be_stored_is_kept_as_rejected(pump):
-    await pump.board.call("DELETE", "/v1/streams/open-gone?hard=true")
+    await pump.http.call("DELETE", "/v1/streams/open-gone?hard=true")
     bad = [
         *(b"x", payload(b"{"), payload(b"NaN"), payload(b"\xff", form=1), payload(1, form=2)),
         *(payload(1, kind=b""), payload(1, kind=b"\xff"), payload(1, time=(3, 0, 0))),
@@ -142,12 +142,12 @@ async def test_a_record_that_cannot_be_stored_is_kept_as_rejected(pump):
 async def test_the_mark_survives_deleting_the_stream_and_the_registration(pump):
     path = f"/v1/streams/device-{pump.name}"
     await pump.send(1)
-    await pump.board.call("DELETE", path)
+    await pump.http.call("DELETE", path)
     await pump.admin("DELETE")
     await pump.register()
     await pump.send(1, 2)
     assert await pump.stored() == [2]
-    await pump.board.call("DELETE", f"{path}?hard=true")
+    await pump.http.call("DELETE", f"{path}?hard=true")
     assert await pump.send(1, 2, 3) == (200, 3)
     assert await pump.stored(f"$device-{pump.name}") == ["device.rejected"]
 
@@ -155,9 +155,9 @@ async def test_the_mark_survives_deleting_the_stream_and_the_registration(pump):
 @pytest.mark.parametrize("deleted", [False, True])
 async def test_an_event_id_already_used_by_a_client_loses_no_record(pump, deleted):
     taken = f"{pump.name}/{pump.log}/1"
-    await pump.board.append(f"device-{pump.name}", {"event_type": "t", "data": 9, "event_id": taken})
+    await pump.http.append(f"device-{pump.name}", {"event_type": "t", "data": 9, "event_id": taken})
     if deleted:
-        await pump.board.call("DELETE", f"/v1/streams/device-{pump.name}")
+        await pump.http.call("DELETE", f"/v1/streams/device-{pump.name}")
     assert await pump.send(1, 2) == (200, 2)
     assert await pump.stored() == ([1, 2] if deleted else [9, 1, 2])
     assert (await pump.events())[-2]["metadata"]["record"] == taken

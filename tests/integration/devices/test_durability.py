@@ -81,11 +81,11 @@ async def test_a_late_command_changes_nothing_even_in_the_replay_after_a_crash(s
     await settle(shoald._node)
     async with running_node(
         await asyncio.to_thread(image, tmp_path / "data", tmp_path / "crashed")
-    ) as pump.board:
+    ) as pump.http:
         assert (await pump.ask()).hwm == 2
         assert await pump.send(1, 2, 3) == (200, 3)
         assert await pump.stored() == [1, 2, 3]
-        verified = (await pump.board.call("POST", "/v1/verify")).json
+        verified = (await pump.http.call("POST", "/v1/verify")).json
         assert (verified["problems"], verified["snapshots"]) == ([], 2)  # the registry and the marks
 
 
@@ -97,7 +97,7 @@ async def test_backups_have_the_marks_but_no_keys(shoald, pump, tmp_path):
     for place, has_key in (("data", True), ("new", False)):
         files = [file for file in (tmp_path / place).rglob("*") if file.is_file()]
         assert any(b64encode(KEY) in file.read_bytes() for file in files) == has_key
-    async with running_node(tmp_path / "new") as pump.board:
+    async with running_node(tmp_path / "new") as pump.http:
         assert (await pump.post("hello")).status == 401
         shown = (await pump.admin("GET")).json
         assert (shown["has_key"], shown["logs"]) == (False, [{"log": pump.log, "hwm": 2}])
@@ -146,8 +146,8 @@ async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, 
     monkeypatch.setattr("shoal.devices.discovery_responder.POLL_S", 0.02)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3, **{"discovery.device_port": port})
-        pump = await Sender(cluster.up["n3"].board).register()
-        assert await discovered((GROUP, port), 3) == {member.board.url for member in cluster.up.values()}
+        pump = await Sender(cluster.up["n3"].http).register()
+        assert await discovered((GROUP, port), 3) == {member.http.url for member in cluster.up.values()}
         for count, leader in enumerate(("n1", "n2", "n1"), 1):
             await cluster.restore_leader(leader)
             assert (await pump.ask()).hwm == count - 1
@@ -161,17 +161,17 @@ async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, 
 async def test_a_member_that_catches_up_by_copy_has_keys_and_marks(tmp_path, monkeypatch):
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         first = await cluster.grow(1, **{"storage.commit_rows": 1})
-        pump = await Sender(first.board).register()
+        pump = await Sender(first.http).register()
         await pump.send(1)
         node = first.node.node
         index = node.sequencer.decider.applied_index
         while node._journal.first_index <= index:
-            await first.board.append("filler", "x" * 100_000)
+            await first.http.append("filler", "x" * 100_000)
         second = await cluster.start("n2")
         await first.change("join", address=cluster.peer_address("n2"))
         await until(second.shoald.must_reopen.is_set)
         await cluster.stop("n2")
-        pump.board = (await cluster.start("n2")).board
+        pump.http = (await cluster.start("n2")).http
         await until(lambda: voters(first) == 2)
         await cluster.restore_leader("n2")
         assert (await pump.ask()).hwm == 1

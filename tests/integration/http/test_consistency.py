@@ -103,7 +103,7 @@ async def test_every_read_starts_with_exactly_one_barrier(
     tmp_path: Path, method: str, path: str, consistency: str
 ) -> None:
     async with recorded_node(tmp_path) as recorded:
-        reply = await read(recorded.board, method, path, f"consistency={consistency}")
+        reply = await read(recorded.http, method, path, f"consistency={consistency}")
         assert reply.status == 200
         first, *others = recorded.seen
         assert first == ("barrier", consistency)
@@ -113,7 +113,7 @@ async def test_every_read_starts_with_exactly_one_barrier(
 
 async def test_reads_are_linearizable_by_default(tmp_path: Path) -> None:
     async with recorded_node(tmp_path) as recorded:
-        await read(recorded.board, "GET", "/streams/{stream_id}", "limit=1")
+        await read(recorded.http, "GET", "/streams/{stream_id}", "limit=1")
         assert recorded.seen[0] == ("barrier", "linearizable")
 
 
@@ -121,7 +121,7 @@ async def test_an_ndjson_read_starts_with_the_barrier(tmp_path: Path) -> None:
     async with recorded_node(tmp_path) as recorded:
         headers = {"Accept": "application/x-ndjson"}
         path = "/streams/{stream_id}"
-        reply = await read(recorded.board, "GET", path, "consistency=linearizable", headers=headers)
+        reply = await read(recorded.http, "GET", path, "consistency=linearizable", headers=headers)
         assert reply.body.count(b"\n") == 2
         assert recorded.seen == [("barrier", "linearizable"), ("read_page", "local")]
 
@@ -134,7 +134,7 @@ async def test_every_read_fails_if_the_barrier_fails(tmp_path: Path, method: str
             raise NoLeader("nobody leads", leader=None)
 
         recorded.store.read_barrier = nobody_leads
-        reply = await read(recorded.board, method, path, "consistency=leader")
+        reply = await read(recorded.http, method, path, "consistency=leader")
         assert reply.status == 503
         assert method == "HEAD" or reply.code == "no-leader"
         assert "Retry-After" in reply.headers
@@ -143,11 +143,11 @@ async def test_every_read_fails_if_the_barrier_fails(tmp_path: Path, method: str
 
 async def test_a_position_is_waited_for_before_the_leader_is_asked(tmp_path: Path) -> None:
     async with recorded_node(tmp_path) as recorded:
-        reply = await read(recorded.board, "GET", "/events", "wait_for=2&wait_ms=1&consistency=leader")
+        reply = await read(recorded.http, "GET", "/events", "wait_for=2&wait_ms=1&consistency=leader")
         assert (reply.status, reply.code) == (503, "timeout")
         assert recorded.seen == []
-        waiting = asyncio.create_task(read(recorded.board, "GET", "/events", "wait_for=2&consistency=leader"))
-        await recorded.board.append("s", 2)
+        waiting = asyncio.create_task(read(recorded.http, "GET", "/events", "wait_for=2&consistency=leader"))
+        await recorded.http.append("s", 2)
         assert len((await waiting).json["events"]) == 2
 
 
@@ -155,8 +155,8 @@ async def test_a_live_response_starts_with_the_barrier(tmp_path: Path) -> None:
     async with recorded_node(tmp_path) as recorded:
         for more in ("", "&from=1"):
             recorded.seen.clear()
-            url = f"{recorded.board.url}/v1/streams/s?consistency=linearizable{more}"
-            async with recorded.board.session.get(url, headers={"Accept": "text/event-stream"}) as response:
+            url = f"{recorded.http.url}/v1/streams/s?consistency=linearizable{more}"
+            async with recorded.http.session.get(url, headers={"Accept": "text/event-stream"}) as response:
                 assert response.status == 200
             assert recorded.seen[0] == ("barrier", "linearizable")
             assert {asked for _, asked in recorded.seen[1:]} == {"local"}
@@ -164,7 +164,7 @@ async def test_a_live_response_starts_with_the_barrier(tmp_path: Path) -> None:
 
 async def test_a_missing_stream_is_looked_up_after_a_single_barrier(tmp_path: Path) -> None:
     async with recorded_node(tmp_path) as recorded:
-        assert (await recorded.board.call("HEAD", "/v1/streams/missing?consistency=leader")).status == 404
+        assert (await recorded.http.call("HEAD", "/v1/streams/missing?consistency=leader")).status == 404
         assert recorded.seen == [("barrier", "leader"), ("get_version", "local"), ("read_page", "local")]
 
 
@@ -194,13 +194,13 @@ async def test_a_locally_unknown_store_is_looked_up_at_the_leader(
             raise NoLeader("nobody leads")
 
         recorded.node.await_store = nobody_leads
-        reply = await recorded.board.call(method, f"/v1/stores{path}")
+        reply = await recorded.http.call(method, f"/v1/stores{path}")
         assert (reply.status, reply.code) == (503, "no-leader")
         recorded.node.await_store = comes
-        reply = await recorded.board.call(method, f"/v1/stores{path}")
+        reply = await recorded.http.call(method, f"/v1/stores{path}")
         assert lookups == ["new"]
         assert reply.status < 300 or "store" not in reply.json
-        assert (await recorded.board.call("GET", "/v1/stores/other/streams?consistency=local")).status == 404
+        assert (await recorded.http.call("GET", "/v1/stores/other/streams?consistency=local")).status == 404
         assert lookups == ["new"]
 
 

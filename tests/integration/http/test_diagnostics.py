@@ -56,7 +56,7 @@ async def test_the_reported_certificates_are_those_in_use(
         member, keys = await cluster.start("n1", **{"http.tls": "cluster"}), tmp_path / "tls" / "n1"
 
         async def certificates() -> list[dict[str, str]]:
-            return list((await member.board.call("GET", "/v1/board", ssl=False)).json["certificates"])
+            return list((await member.http.call("GET", "/v1/board", ssl=False)).json["certificates"])
 
         before = await certificates()
         await asyncio.to_thread(issue, cluster.authority, "n1", keys, hosts=["barn.lan"])

@@ -58,8 +58,8 @@ def leases(reply: Reply) -> list[str]:
 
 @asynccontextmanager
 async def pushed(member: Member, headers: dict[str, str]) -> AsyncIterator[aiohttp.ClientResponse]:
-    url = f"{member.board.url}{ONE}/events"
-    async with member.board.session.get(url, headers={"Accept": "text/event-stream", **headers}) as response:
+    url = f"{member.http.url}{ONE}/events"
+    async with member.http.session.get(url, headers={"Accept": "text/event-stream", **headers}) as response:
         assert (response.status, response.content_type) == (200, "text/event-stream"), await response.text()
         assert response.headers["X-Accel-Buffering"] == "no"
         yield response
@@ -67,7 +67,7 @@ async def pushed(member: Member, headers: dict[str, str]) -> AsyncIterator[aioht
 
 async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
-    node = follower.board
+    node = follower.http
     made = await node.call("PUT", ONE, ALL)
     assert made.status == 201
     assert (await node.append("orders", 1, 2)).status == 201
@@ -81,7 +81,7 @@ async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: InProcess
 
 async def test_the_history_header_is_forwarded_in_both_directions(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
-    node = follower.board
+    node = follower.http
     made = await node.call("PUT", ONE, ALL)
     history = made.headers[HISTORY]
     async with pushed(follower, {HISTORY: history}) as response:
@@ -96,10 +96,10 @@ async def test_the_history_header_is_forwarded_in_both_directions(cluster: InPro
 
 async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
-    await follower.board.call("PUT", ONE, ALL)
-    host, port = follower.board.address
+    await follower.http.call("PUT", ONE, ALL)
+    host, port = follower.http.address
     sent = f"GET http://{host}:{port}{LEADER_ONLY}?wait_ms=5 HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"
-    response = await follower.board.raw(sent.encode())
+    response = await follower.http.raw(sent.encode())
     assert response.startswith(b"HTTP/1.1 200 "), response
     assert json.loads(response.partition(b"\r\n\r\n")[2])["name"] == "s"
 
@@ -107,7 +107,7 @@ async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: InPro
 @pytest.mark.soak
 async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
-    node = follower.board
+    node = follower.http
     await node.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
     await node.append("orders", 1)
     pulled = await node.call("POST", f"{ONE}/pull", {"wait_ms": 5_000, "consumer": "0"})
@@ -145,9 +145,9 @@ async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
     leader, follower = await two(cluster)
     await add(cluster.directory / "n1", "admin")
     token = await add(cluster.directory / "n2", "admin")
-    node, key = follower.board, bearer(token)
+    node, key = follower.http, bearer(token)
     assert (await node.call("PUT", ONE, ALL, headers=key)).status == 201
-    assert (await leader.board.call("GET", LEADER_ONLY, headers=key)).code == "unauthorized"
+    assert (await leader.http.call("GET", LEADER_ONLY, headers=key)).code == "unauthorized"
     async with pushed(follower, key) as response:
         assert (await node.append("orders", 7, headers=key)).status == 201
         seen = b""
@@ -165,10 +165,10 @@ async def test_the_rights_of_a_token_are_forwarded_and_clients_cannot_forge_them
 ) -> None:
     monkeypatch.setattr(auth, "FRESH_S", 0.0)
     _, follower = await two(cluster)
-    await follower.board.call("PUT", ONE, {"type": "stream", "selector": "boat-1"})
+    await follower.http.call("PUT", ONE, {"type": "stream", "selector": "boat-1"})
     key = bearer(await add(cluster.directory / "n2", "admin", ["barn-*"]))
     forged = {ACCESS: encode_access(auth.EVERYTHING)}
-    node, pull = follower.board, {"wait_ms": 0}
+    node, pull = follower.http, {"wait_ms": 0}
     assert (await node.call("POST", f"{ONE}/pull", pull, headers=key)).code == "forbidden"
     assert (await node.call("POST", f"{ONE}/pull", pull, headers={**key, **forged})).code == "forbidden"
     assert (await node.call("POST", f"{ONE}/pull", pull, headers=forged)).code == "unauthorized"
@@ -182,7 +182,7 @@ async def test_a_forwarded_request_without_a_valid_access_header_is_refused(
     leader, follower = await two(cluster)
     url = f"https://{cluster.peer_address('n1')}{LEADER_ONLY}"
     context = follower.node.http_context()
-    session = follower.board.session
+    session = follower.http.session
     for headers in ({}, {ACCESS: "?"}, {ACCESS: "e30="}):
         async with session.get(url, ssl=context, server_hostname="", headers=headers) as response:
             assert response.status == 400, await response.text()
@@ -196,7 +196,7 @@ async def test_a_request_to_an_unreachable_leader_is_not_applied(
     _, follower = await two(cluster)
     (port,) = free_ports(1)
     monkeypatch.setattr(follower.node, "where", lambda: ("n1", f"127.0.0.1:{port}"))
-    refused = await follower.board.call("GET", LEADER_ONLY)
+    refused = await follower.http.call("GET", LEADER_ONLY)
     assert (refused.code, refused.json["outcome"]) == ("no-leader", "not-applied")
 
 
@@ -209,7 +209,7 @@ async def test_a_request_whose_connection_to_the_leader_times_out_is_not_applied
     session = proxy._session_to("n1")
     assert session.timeout.sock_connect == CONNECT_S
     monkeypatch.setattr(session, "request", _never_connected)
-    refused = await follower.board.call("GET", LEADER_ONLY)
+    refused = await follower.http.call("GET", LEADER_ONLY)
     assert (refused.code, refused.json["outcome"]) == ("no-leader", "not-applied")
 
 
@@ -219,15 +219,15 @@ def _never_connected(*_arguments: Any, **_options: Any) -> Any:
 
 async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
-    await follower.board.call("PUT", ONE, ALL)
-    pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
+    await follower.http.call("PUT", ONE, ALL)
+    pull = asyncio.create_task(follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
     await until(lambda: forwarded_to(leader) == 1)
     handed = await follower.change("transfer-leader", node_id="n2")
     assert handed["leader"] == "n2"
     response = await asyncio.wait_for(pull, 10)
     assert (response.code, response.json["outcome"]) == ("no-leader", "not-applied")
     await until(lambda: follower.node._driver.serves)
-    assert (await follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
+    assert (await follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
 async def test_removing_the_leader_through_a_follower_reports_success(cluster: InProcessCluster) -> None:
@@ -240,8 +240,8 @@ async def test_a_leader_change_ends_requests_to_an_unresponsive_former_leader(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leader, follower = await two(cluster)
-    await follower.board.call("PUT", ONE, ALL)
-    pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
+    await follower.http.call("PUT", ONE, ALL)
+    pull = asyncio.create_task(follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
     await until(lambda: forwarded_to(leader) == 1)
     monkeypatch.setattr(follower.node, "where", lambda: ("n9", "127.0.0.1:1"))
     follower.node._on_moved()
@@ -254,8 +254,8 @@ async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(
     cluster: InProcessCluster,
 ) -> None:
     leader, follower = await two(cluster)
-    await follower.board.call("PUT", ONE, ALL)
-    pull = asyncio.create_task(follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
+    await follower.http.call("PUT", ONE, ALL)
+    pull = asyncio.create_task(follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
     await until(lambda: forwarded_to(leader) == 1)
     await asyncio.wait_for(cluster.stop("n2"), 10)
     response = await asyncio.wait_for(pull, 5)
@@ -265,7 +265,7 @@ async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(
 
 async def test_a_large_response_is_forwarded_whole_with_its_length(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
-    node = follower.board
+    node = follower.http
     await node.call("PUT", ONE, ALL)
     assert (await node.append("large", *("x" * 60_000 for _ in range(4)))).status == 201
     pulled = await node.call("POST", f"{ONE}/pull", {"count": 4, "wait_ms": 5_000})
@@ -298,7 +298,7 @@ async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
     """A server has the leader's address and a key of the cluster: another node's key, or the leader's former key."""
     leader, follower = await two(cluster)
     renewed = await renew_key(cluster, leader, follower)
-    assert (await follower.board.call("PUT", ONE, ALL)).status == 201
+    assert (await follower.http.call("PUT", ONE, ALL)).status == 201
     other = await asyncio.to_thread(load_identity, cluster.directory / "tls" / "n2")
     received: list[bytes] = []
 
@@ -310,7 +310,7 @@ async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
         server = await asyncio.start_server(receive, "127.0.0.1", 0, ssl=identity.accept)
         host, port = server.sockets[0].getsockname()
         monkeypatch.setattr(follower.node, "where", lambda host=host, port=port: ("n1", f"{host}:{port}"))
-        refused = await follower.board.call("POST", f"{ONE}/pull", {"wait_ms": 0})
+        refused = await follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 0})
         assert (refused.status, refused.code, refused.json["outcome"]) == (503, "no-leader", "not-applied")
         assert "which is expected at that address" in refused.json["detail"]
         server.close()
@@ -320,7 +320,7 @@ async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
 
 async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
-    node = follower.board
+    node = follower.http
     assert (await node.call("PUT", ONE, ALL)).status == 201
     pulls = [node.call("POST", f"{ONE}/pull", {"wait_ms": 200, "consumer": f"c{n}"}) for n in range(4)]
     assert [reply.status for reply in await asyncio.gather(*pulls)] == [200] * 4, (
@@ -332,13 +332,13 @@ async def test_connections_are_reopened_after_the_leaders_key_is_renewed(cluster
 
 async def test_a_head_request_is_forwarded_and_has_no_effect(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
-    await follower.board.call("PUT", ONE, ALL)
-    whole = await follower.board.call("GET", f"{ONE}/stats")
-    head = await follower.board.call("HEAD", f"{ONE}/stats")
+    await follower.http.call("PUT", ONE, ALL)
+    whole = await follower.http.call("GET", f"{ONE}/stats")
+    head = await follower.http.call("HEAD", f"{ONE}/stats")
     assert (head.status, head.body) == (200, b"")
     for name in ("Content-Type", "Shoal-History", "Shoal-Node", "Vary"):
         assert head.headers[name] == whole.headers[name]
-    live = await follower.board.call("HEAD", f"{ONE}/events", headers={"Accept": "text/event-stream"})
+    live = await follower.http.call("HEAD", f"{ONE}/events", headers={"Accept": "text/event-stream"})
     assert (live.status, live.body) == (200, b"")
-    assert (await follower.board.call("GET", f"{ONE}/stats")).json["consumers"] == []
-    assert (await follower.board.call("HEAD", "/v1/subscriptions/none/stats")).status == 404
+    assert (await follower.http.call("GET", f"{ONE}/stats")).json["consumers"] == []
+    assert (await follower.http.call("HEAD", "/v1/subscriptions/none/stats")).status == 404

@@ -26,7 +26,7 @@ def path_of(route: Any) -> str:
 @pytest_asyncio.fixture
 async def served(tmp_path: Path) -> AsyncIterator[Served]:
     async with subscription_node(tmp_path, {"http.heartbeat_ms": 100}) as made:
-        assert (await made.board.append("orders", 1, 2)).status == 201
+        assert (await made.http.append("orders", 1, 2)).status == 201
         yield made
 
 
@@ -35,7 +35,7 @@ async def test_every_response_names_the_history_and_every_route_refuses_another(
     served: Served, route: Any
 ) -> None:
     """The history is checked before anything else in the request."""
-    node = served.board
+    node = served.http
     served.subscriptions.events = []
     response = await node.call(route.method, path_of(route), headers={"Accept": "application/json"})
     assert response.headers[HISTORY] == "memory"
@@ -50,24 +50,24 @@ async def test_every_response_names_the_history_and_every_route_refuses_another(
 @pytest.mark.parametrize("path", ["/v1/events", "/v1/subscriptions/s/parked", "/v1/subscriptions/s/events"])
 async def test_the_history_can_be_given_in_the_query(served: Served, path: str) -> None:
     headers = {"Accept": "text/event-stream, application/json"}
-    refused = await served.board.call("GET", f"{path}?history=before", headers=headers)
+    refused = await served.http.call("GET", f"{path}?history=before", headers=headers)
     assert (refused.status, refused.code) == (409, "other-history")
     headers[HISTORY] = "memory"
-    refused = await served.board.call("GET", f"{path}?history=before", headers=headers)
+    refused = await served.http.call("GET", f"{path}?history=before", headers=headers)
     assert refused.code == "other-history"
 
 
 async def test_live_responses_name_the_history(served: Served) -> None:
     for path in ("/v1/events", "/v1/streams/orders", "/v1/subscriptions/s/events"):
-        url, headers = served.board.url + path, {"Accept": "text/event-stream", HISTORY: "memory"}
-        async with served.board.session.get(url, headers=headers) as response:
+        url, headers = served.http.url + path, {"Accept": "text/event-stream", HISTORY: "memory"}
+        async with served.http.session.get(url, headers=headers) as response:
             assert (response.status, response.headers[HISTORY]) == (200, "memory")
 
 
 async def test_a_tail_ends_when_its_store_begins_another_history(served: Served) -> None:
     """A recovered node begins a new history. A client that resumes the tail is then refused."""
-    async with served.board.session.get(
-        f"{served.board.url}/v1/events", headers={"Accept": "text/event-stream"}
+    async with served.http.session.get(
+        f"{served.http.url}/v1/events", headers={"Accept": "text/event-stream"}
     ) as response:
         await response.content.readuntil(b"caught-up")
         store: Any = served.service.context.node.store("main")
@@ -100,6 +100,6 @@ async def test_a_tail_ends_when_its_store_begins_another_history(served: Served)
 async def test_a_position_after_the_head_is_refused_with_the_head_position(
     served: Served, method: str, path: str, body: Any, headers: dict[str, str], pointer: str
 ) -> None:
-    refused = await served.board.call(method, path, body, headers=headers)
+    refused = await served.http.call(method, path, body, headers=headers)
     assert (refused.status, refused.code) == (400, "invalid-request")
     assert (refused.json["head"], refused.json["pointer"]) == (2, pointer)

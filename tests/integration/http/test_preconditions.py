@@ -48,7 +48,7 @@ async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Serv
     """One node for all tests. No test changes anything that another test reads."""
     async with subscription_node(tmp_path_factory.mktemp("served"), {}) as made:
         assert (
-            await made.board.append("s", {"event_type": "t", "data": 1, "event_id": "id"}, 2)
+            await made.http.append("s", {"event_type": "t", "data": 1, "event_id": "id"}, 2)
         ).status == 201
         yield made
 
@@ -58,7 +58,7 @@ async def served(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Serv
 async def test_a_route_that_honours_no_condition_refuses_it(
     served: Served, route: Any, header: dict[str, str]
 ) -> None:
-    node = served.board
+    node = served.http
     served.subscriptions.calls.clear()
     refused = await node.call(route.method, path_of(route), headers=header)
     assert (refused.status, refused.code) == (400, "invalid-request")
@@ -70,9 +70,9 @@ async def test_a_route_that_honours_no_condition_refuses_it(
 @pytest.mark.parametrize("header", ["If-Unmodified-Since", "Content-Range", "Idempotency-Key"])
 async def test_unsupported_headers_are_refused_only_by_writes(served: Served, header: str) -> None:
     for method in ("POST", "DELETE"):
-        refused = await served.board.call(method, "/v1/streams/s", [], headers={header: "x"})
+        refused = await served.http.call(method, "/v1/streams/s", [], headers={header: "x"})
         assert (refused.code, refused.json["pointer"]) == ("invalid-request", header)
-    assert (await served.board.call("GET", "/v1/streams/s", headers={header: "x"})).status == 200
+    assert (await served.http.call("GET", "/v1/streams/s", headers={header: "x"})).status == 200
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ async def test_a_route_without_an_etag_ignores_if_none_match_and_refuses_other_c
 
 @pytest.mark.parametrize("route", READING, ids=named)
 async def test_every_get_route_supports_head_without_side_effects(served: Served, route: Any) -> None:
-    node, path = served.board, path_of(route)
+    node, path = served.http, path_of(route)
     served.subscriptions.calls.clear()
     live = route.offers == ("text/event-stream",)
     if not live and path != "/v1/backup":
@@ -164,7 +164,7 @@ async def test_every_get_route_supports_head_without_side_effects(served: Served
 async def test_a_negotiated_response_has_vary_accept(served: Served, route: Any) -> None:
     """Errors have the header too, so that a cache never serves one format to a client that requested another."""
     served.subscriptions.events = []
-    reply = await served.board.call(route.method, path_of(route), headers=CBOR)
+    reply = await served.http.call(route.method, path_of(route), headers=CBOR)
     assert reply.headers["Vary"] == "Accept"
 
 

@@ -41,9 +41,9 @@ async def test_a_follower_forwards_skip_known_and_stores_the_same_events(
 ) -> None:
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2)
-        await leader.board.append("s", *batch("ab"))
-        reply = await cluster.up["n2"].board.append("s?skip_known=true", *batch("bc"))
+        await leader.http.append("s", *batch("ab"))
+        reply = await cluster.up["n2"].http.append("s?skip_known=true", *batch("bc"))
         assert (reply.status, reply.json["skipped"]) == (201, 1)
         for member in cluster.up.values():
-            page = (await member.board.call("GET", "/v1/streams/s")).json
+            page = (await member.http.call("GET", "/v1/streams/s")).json
             assert [event["event_id"] for event in page["events"]] == ["a", "b", "c"]

@@ -207,12 +207,12 @@ async def test_a_follower_limits_the_number_of_stalled_responses(
     async with in_process_cluster(tmp_path, monkeypatch) as cluster, AsyncExitStack() as stack:
         leader = await cluster.grow(2)
         for _ in range(8):
-            await fill(leader.board, 1, 100_000)
+            await fill(leader.http, 1, 100_000)
         sockets = []
         for name in ("one", "two"):
-            await subscribe(leader.board, name)
+            await subscribe(leader.http, name)
             path = f"/v1/subscriptions/{name}/events"
-            sockets.append(await stack.enter_async_context(asked(cluster.up["n2"].board, path)))
+            sockets.append(await stack.enter_async_context(asked(cluster.up["n2"].http, path)))
         await until(lambda: "does not read its response" in caplog.text)
         counts = sorted([len(await events_of(sock, 8)) for sock in sockets])
         assert counts[0] < counts[1] == 8
@@ -223,10 +223,10 @@ async def test_a_follower_limits_the_number_of_waiting_large_requests(
 ) -> None:
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2, **{"limits.body_bytes": 150_000, "limits.event_bytes": 100_000})
-        await subscribe(leader.board, "jobs")
+        await subscribe(leader.http, "jobs")
         body = b'{"wait_ms":20000}' + b" " * 100_000
-        pull = partial(cluster.up["n2"].board.call, "POST", "/v1/subscriptions/jobs/pull", body)
+        pull = partial(cluster.up["n2"].http.call, "POST", "/v1/subscriptions/jobs/pull", body)
         pulls = asyncio.as_completed([pull(), pull()])
         assert (await next(pulls)).code == "too-busy"
-        await leader.board.append("s", 1)
+        await leader.http.append("s", 1)
         assert len((await next(pulls)).json["events"]) == 1

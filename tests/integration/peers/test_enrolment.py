@@ -20,7 +20,8 @@ from shoal.peers.frames import ControlMessage, encode, pack
 from shoal.security.certificates import CertificateError, make_ca, make_key, make_request, subject_of
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, joining_context, load_identity, node_key
 from tests.support.fixtures.enrolment import Asker, EnrolmentServer, enrolment_server, make_token
-from tests.support.fixtures.peers import PeerNetwork, until
+from tests.support.fixtures.peers import PeerNetwork
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -23,8 +23,9 @@ from shoal.security.identity import (
 from shoal.security.key_watch import POLL_S, KeyWatch
 from shoal.system.durable import write_durably
 from tests.support.fixtures.enrolment import make_authority
-from tests.support.fixtures.peers import Node, PeerNetwork, Sleeps, until
+from tests.support.fixtures.peers import Node, PeerNetwork, Sleeps
 from tests.support.simulation.seeds import quick_first
+from tests.support.waiting import until
 
 NAMES = ("one", "two", "three")
 

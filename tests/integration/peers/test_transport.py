@@ -16,7 +16,8 @@ from msgspec import structs
 from shoal.peers import acceptor
 from shoal.peers.frames import encode, pack, unpack
 from shoal.peers.hello import PeerSeen, ProcessInstance
-from tests.support.fixtures.peers import Node, Note, PeerNetwork, peer_network, until
+from tests.support.fixtures.peers import Node, Note, PeerNetwork, peer_network
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -267,7 +268,7 @@ async def test_a_node_distinguishes_its_clone_from_itself(cluster: PeerNetwork) 
     duplicates: list[PeerSeen] = []
     one = await cluster.node("one", duplicate=duplicates.append)
     clone = await cluster.node("one", one.identity)
-    clone.said = structs.replace(one.said, life=ProcessInstance(b"of the clone"))
+    clone.logged = structs.replace(one.said, life=ProcessInstance(b"of the clone"))
     one.transport.probe([one.address, clone.address])
     await until(lambda: duplicates)
     await until(lambda: not one.transport._probing)

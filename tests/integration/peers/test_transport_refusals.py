@@ -28,7 +28,8 @@ from shoal.peers.hello import Hello
 from shoal.peers.link import HELLO_BYTES_MAX
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, TlsIdentity, load_identity
 from tests.support.fakes.tcp_server import tcp_server
-from tests.support.fixtures.peers import CLUSTER, Node, PeerNetwork, incarnation, peer_network, until
+from tests.support.fixtures.peers import CLUSTER, Node, PeerNetwork, incarnation, peer_network
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ from shoal.storage.engine import engine
 from shoal.storage.verify import verify
 from shoal.types import ANY_VERSION, NO_STREAM, SubscriptionOptions
 from tests.support.fixtures.nodes import (
-    SEGMENT,
     commit,
     events,
     everything,
@@ -293,7 +292,6 @@ async def test_verify_finds_flipped_bits_of_the_file_itself(tmp_path):
         async with opened(small(tmp_path), inline_dependencies()) as node:
             assert await everything(node) == live, at
         path.with_name(path.name + "-wal").unlink(missing_ok=True)
-    assert SEGMENT
 
 
 async def test_verify_names_a_damaged_journal(tmp_path):

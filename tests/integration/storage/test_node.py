@@ -27,7 +27,7 @@ from shoal.node.node import Node
 from shoal.store.streams import stream_reads
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
 from tests.support.fixtures.cluster import until
-from tests.support.fixtures.nodes import SEGMENT, commit, events, everything, opened, segments, settle, small
+from tests.support.fixtures.nodes import commit, events, everything, opened, segments, settle, small
 
 LOCKED = """
 import asyncio, sys
@@ -280,7 +280,6 @@ async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_
         await commit(node)
         await store.streams.delete("s")
         context = store._context
-        found = context.queries.event_rows
 
         class Slow:
             """Returns rows from before the commit, after the event loop has processed that commit."""
@@ -295,7 +294,6 @@ async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_
                 return rows
 
         context.reader_before, context.reader = context.reader, Slow()
-        assert found
         assert (await store.streams.read_events(EventFilter())).events == []
         context.reader = context.reader_before
         await store.streams.append("t", NO_STREAM, events(3))
@@ -346,7 +344,6 @@ async def test_stats_and_info_reflect_the_appends(tmp_path):
     async with opened(small(tmp_path)) as node:
         assert node.info()["term"] == term + 1
         assert node.info()["incarnation"] == info["incarnation"]
-        assert SEGMENT
 
 
 async def test_concurrent_creates_respect_the_store_limit_and_configured_stores_are_always_recreated(

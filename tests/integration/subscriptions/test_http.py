@@ -62,10 +62,10 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 async def test_a_subscription_is_created_once_and_found_again(served: Served) -> None:
     """The store receives exactly the options that were sent, by name."""
     sent = STREAM | {"start_from": 5, "backoff_ms": [1, 2], "ordered": True, "retention_hold_max_ms": None}
-    made = await served.board.call("PUT", "/v1/subscriptions/new", sent)
+    made = await served.http.call("PUT", "/v1/subscriptions/new", sent)
     assert (made.status, made.json) == (201, SHOWN | {"name": "new"})
     assert made.headers["Location"] == "/v1/subscriptions/new"
-    found = await served.board.call("PUT", "/v1/subscriptions/new", {"type": "all"})
+    found = await served.http.call("PUT", "/v1/subscriptions/new", {"type": "all"})
     assert (found.status, "Location" in found.headers) == (200, False)
     assert served.subscriptions.calls == [
         ("create_or_find", "new", sent | {"backoff_ms": (1, 2)}),
@@ -75,11 +75,11 @@ async def test_a_subscription_is_created_once_and_found_again(served: Served) ->
 
 async def test_subscriptions_are_shown_and_listed(served: Served) -> None:
     served.subscriptions.stored["b"] = stored("b", "tags", {"all": ["x"]})
-    one = await served.board.call("GET", ONE)
+    one = await served.http.call("GET", ONE)
     assert (one.status, one.json) == (200, SHOWN)
     assert one.headers["Shoal-Position"] == "0"
-    assert (await served.board.call("GET", "/v1/stores/main/subscriptions/s")).json == SHOWN
-    listed = await served.board.call("GET", "/v1/subscriptions")
+    assert (await served.http.call("GET", "/v1/stores/main/subscriptions/s")).json == SHOWN
+    listed = await served.http.call("GET", "/v1/subscriptions")
     other = SHOWN | {"name": "b", "type": "tags", "selector": {"all": ["x"]}}
     assert (listed.status, listed.json) == (200, {"subscriptions": [SHOWN, other]})
 
@@ -168,7 +168,7 @@ async def test_subscriptions_are_shown_and_listed(served: Served) -> None:
 async def test_each_route_calls_the_store_and_returns_its_result(
     served: Served, method: str, below: str, body: Any, asked: tuple[Any, ...], status: int, expected: Any
 ) -> None:
-    reply = await served.board.call(method, ONE + below, body)
+    reply = await served.http.call(method, ONE + below, body)
     assert reply.status == status, reply
     assert (reply.json if reply.body else None) == expected
     assert served.subscriptions.calls == [asked]
@@ -177,14 +177,14 @@ async def test_each_route_calls_the_store_and_returns_its_result(
 async def test_leased_events_come_with_lease_and_attempt_in_the_form_asked_for(served: Served) -> None:
     served.subscriptions.events = [delivered(8)]
     leased = EVENT | {"lease": "lease-8", "attempt": 2}
-    reply = await served.board.call("POST", f"{ONE}/pull", {})
+    reply = await served.http.call("POST", f"{ONE}/pull", {})
     assert reply.json == {"events": [leased]}
     assert reply.headers["Shoal-Role"] == "leader"
     headers = {"Accept": "application/cbor", "Content-Type": "application/cbor"}
-    binary = await served.board.call("POST", f"{ONE}/pull", cbor2.dumps({"count": 1}), headers=headers)
+    binary = await served.http.call("POST", f"{ONE}/pull", cbor2.dumps({"count": 1}), headers=headers)
     assert binary.headers["Content-Type"] == "application/cbor"
     assert cbor2.loads(binary.body) == {"events": [leased]}
-    parked = await served.board.call("GET", f"{ONE}/parked", headers={"Accept": "application/cbor"})
+    parked = await served.http.call("GET", f"{ONE}/parked", headers={"Accept": "application/cbor"})
     assert cbor2.loads(parked.body)["events"][0]["reason"] == "bad"
 
 
@@ -253,7 +253,7 @@ async def test_leased_events_come_with_lease_and_attempt_in_the_form_asked_for(s
 async def test_an_invalid_value_is_refused_with_its_pointer(
     served: Served, method: str, below: str, body: Any, pointer: str | None
 ) -> None:
-    reply = await served.board.call(method, ONE + below, body)
+    reply = await served.http.call(method, ONE + below, body)
     assert (reply.status, reply.code) == (400, "invalid-request")
     assert reply.json.get("pointer") == (pointer or None)
     assert served.subscriptions.calls == []
@@ -271,16 +271,16 @@ async def test_an_invalid_value_is_refused_with_its_pointer(
 async def test_an_invalid_enum_value_is_refused_with_the_valid_values(
     served: Served, method: str, below: str, body: Any, expected: str
 ) -> None:
-    detail = (await served.board.call(method, ONE + below, body)).json["detail"]
+    detail = (await served.http.call(method, ONE + below, body)).json["detail"]
     assert "invalid enum value 'foo'; it is one of " in detail
     assert expected in detail
 
 
 @pytest.mark.parametrize("below", ["/pull", "/ack", "/nack", "/extend", "/leave", "/reset"])
 async def test_a_body_must_be_valid_and_have_a_supported_media_type(served: Served, below: str) -> None:
-    reply = await served.board.call("POST", ONE + below, b"{}", headers={"Content-Type": "text/plain"})
+    reply = await served.http.call("POST", ONE + below, b"{}", headers={"Content-Type": "text/plain"})
     assert (reply.status, reply.code) == (415, "unsupported-media-type")
-    assert (await served.board.call("POST", ONE + below, b"{", headers={})).code == "invalid-request"
+    assert (await served.http.call("POST", ONE + below, b"{", headers={})).code == "invalid-request"
     assert served.subscriptions.calls == []
 
 
@@ -312,7 +312,7 @@ async def test_errors_of_the_store_are_returned_to_the_client(
         ("POST", "/reset", {"to": 1}),
         ("GET", "/stats", None),
     ):
-        reply = await served.board.call(method, ONE + below, body)
+        reply = await served.http.call(method, ONE + below, body)
         assert (reply.status, reply.code) == (status, error.code), below
         assert reply.json.items() >= {key: value for key, value in error.facts.items() if value}.items()
 
@@ -323,9 +323,9 @@ STRANGE = [" ", "a/b", "ü", "100%", "?", "pull", "...", "\n", "x" * 128]
 @pytest.mark.parametrize("name", STRANGE)
 async def test_strange_names_are_carried_percent_encoded(served: Served, name: str) -> None:
     path = f"/v1/subscriptions/{quote(name, safe='')}"
-    made = await served.board.call("PUT", path, STREAM)
+    made = await served.http.call("PUT", path, STREAM)
     assert (made.status, made.json["name"], made.headers["Location"]) == (201, name, path)
-    assert (await served.board.call("POST", f"{path}/pull", {})).status == 200
+    assert (await served.http.call("POST", f"{path}/pull", {})).status == 200
 
 
 @pytest.mark.parametrize(
@@ -336,14 +336,14 @@ async def test_bad_names_are_400_under_every_route(served: Served, raw: str) -> 
         if "{name}" not in route.path:
             continue
         path = f"/v1{route.path}".replace("{name}", raw)
-        reply = await served.board.call(route.method, path, {} if route.body else None)
+        reply = await served.http.call(route.method, path, {} if route.body else None)
         assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "name"), path
     assert served.subscriptions.calls == []
 
 
 async def test_unknown_subscriptions_stores_and_paths_are_not_found(served: Served) -> None:
-    assert (await served.board.call("GET", "/v1/subscriptions/none")).code == "not-found"
-    assert (await served.board.call("GET", "/v1/subscriptions/none/events")).code == "not-found"
-    assert (await served.board.call("GET", "/v1/subscriptions/s/none")).code == "not-found"
-    assert (await served.board.call("GET", "/v1/stores/none/subscriptions")).code == "not-found"
-    assert (await served.board.call("POST", ONE, {})).status == 405
+    assert (await served.http.call("GET", "/v1/subscriptions/none")).code == "not-found"
+    assert (await served.http.call("GET", "/v1/subscriptions/none/events")).code == "not-found"
+    assert (await served.http.call("GET", "/v1/subscriptions/s/none")).code == "not-found"
+    assert (await served.http.call("GET", "/v1/stores/none/subscriptions")).code == "not-found"
+    assert (await served.http.call("POST", ONE, {})).status == 405

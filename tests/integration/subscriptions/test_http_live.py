@@ -36,7 +36,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 @asynccontextmanager
 async def pulling(served: Served) -> AsyncIterator[asyncio.StreamWriter]:
     """A client with its own socket, whose pull has reached the store."""
-    _, writer = await asyncio.open_connection(*served.board.address)
+    _, writer = await asyncio.open_connection(*served.http.address)
     body = json.dumps(WAITING)
     writer.write(
         f"POST {ONE}/pull HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -53,8 +53,8 @@ async def pulling(served: Served) -> AsyncIterator[asyncio.StreamWriter]:
 async def pushed(
     served: Served, query: str = "", headers: dict[str, str] | None = None
 ) -> AsyncIterator[aiohttp.ClientResponse]:
-    url = f"{served.board.url}{ONE}/events{query}"
-    async with served.board.session.get(url, headers=SSE | (headers or {})) as response:
+    url = f"{served.http.url}{ONE}/events{query}"
+    async with served.http.session.get(url, headers=SSE | (headers or {})) as response:
         assert (response.status, response.content_type) == (200, "text/event-stream"), await response.text()
         yield response
 
@@ -83,7 +83,7 @@ async def test_a_client_that_disconnects_while_it_waits_cancels_its_pull(
             writer.close()
         await asyncio.wait_for(served.subscriptions.cancelled.wait(), 5)
     assert len(served.subscriptions.calls) == 1
-    await served.board.call("GET", "/livez")
+    await served.http.call("GET", "/livez")
     assert set(served.service.context.requests) == {200}, "an undelivered response is not counted"
 
 
@@ -99,7 +99,7 @@ async def test_events_leased_for_a_disconnected_client_are_given_back(served: Se
 
 
 async def test_a_server_that_closes_ends_the_wait_at_once(served: Served) -> None:
-    call = asyncio.create_task(served.board.call("POST", f"{ONE}/pull", WAITING))
+    call = asyncio.create_task(served.http.call("POST", f"{ONE}/pull", WAITING))
     await asyncio.wait_for(served.subscriptions.pulling.wait(), 5)
     served.service.context.closing.set()
     reply = await asyncio.wait_for(call, 5)
@@ -111,7 +111,7 @@ async def test_a_token_that_is_revoked_ends_the_wait_soon(tmp_path: Path) -> Non
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
     async with subscription_node(tmp_path) as served:
-        call = asyncio.create_task(served.board.call("POST", f"{ONE}/pull", WAITING, headers=bearer(text)))
+        call = asyncio.create_task(served.http.call("POST", f"{ONE}/pull", WAITING, headers=bearer(text)))
         await asyncio.wait_for(served.subscriptions.pulling.wait(), 5)
         await revoke(tmp_path, text)
         reply = await asyncio.wait_for(call, 5)
@@ -121,7 +121,7 @@ async def test_a_token_that_is_revoked_ends_the_wait_soon(tmp_path: Path) -> Non
 
 async def test_a_wait_that_ends_with_nothing_leaves_the_connection_usable(served: Served) -> None:
     for _ in range(3):
-        reply = await served.board.call("POST", f"{ONE}/pull", {"wait_ms": 1})
+        reply = await served.http.call("POST", f"{ONE}/pull", {"wait_ms": 1})
         assert (reply.status, reply.json) == (200, {"events": []})
     assert not served.subscriptions.cancelled.is_set()
 
@@ -131,7 +131,7 @@ LARGE = b'"%b"' % (b"x" * 3_000_000)
 
 async def test_a_large_pull_arrives_as_a_whole(served: Served) -> None:
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
-    reply = await served.board.call("POST", f"{ONE}/pull", {})
+    reply = await served.http.call("POST", f"{ONE}/pull", {})
     assert [event["data"] for event in reply.json["events"]] == ["x" * 3_000_000] * 2
     assert len(served.subscriptions.calls) == 1
 
@@ -140,7 +140,7 @@ async def test_a_large_pull_that_is_refused_gives_back_what_it_leased(served: Se
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
     budget = served.service.context.response_budget
     with budget.take(budget.free):
-        reply = await served.board.call("POST", f"{ONE}/pull", {})
+        reply = await served.http.call("POST", f"{ONE}/pull", {})
     assert (reply.status, reply.code) == (429, "too-busy")
     assert served.subscriptions.calls[1:] == [GIVEN_BACK]
 
@@ -155,13 +155,13 @@ async def test_a_failure_to_give_back_leases_does_not_change_the_response(
     served.subscriptions.events = [delivered(1, LARGE)]
     budget = served.service.context.response_budget
     with budget.take(budget.free):
-        assert (await served.board.call("POST", f"{ONE}/pull", {})).code == "too-busy"
+        assert (await served.http.call("POST", f"{ONE}/pull", {})).code == "too-busy"
 
 
 async def test_a_large_pull_that_is_not_read_is_given_back(served: Served) -> None:
     """The client disconnects in the middle of the response."""
     served.subscriptions.events = [delivered(1, LARGE), delivered(2, LARGE)]
-    reader, writer = await asyncio.open_connection(*served.board.address, limit=1000)
+    reader, writer = await asyncio.open_connection(*served.http.address, limit=1000)
     writer.write(
         f"POST {ONE}/pull HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         "Content-Length: 2\r\n\r\n{}".encode()
@@ -289,13 +289,13 @@ async def test_a_push_that_is_refused_at_once_gets_a_status(
 ) -> None:
     monkeypatch.setattr(sse, "_FIRST_S", 5)
     served.subscriptions.fail = AlreadyExists("that consumer is connected")
-    reply = await served.board.call("GET", f"{ONE}/events", headers=SSE)
+    reply = await served.http.call("GET", f"{ONE}/events", headers=SSE)
     assert (reply.status, reply.code) == (409, "already-exists")
 
 
 @pytest.mark.parametrize("accept", ["application/json", "image/png", "text/event-stream;q=0"])
 async def test_a_push_is_offered_only_as_server_sent_events(served: Served, accept: str) -> None:
-    reply = await served.board.call("GET", f"{ONE}/events", headers={"Accept": accept})
+    reply = await served.http.call("GET", f"{ONE}/events", headers={"Accept": accept})
     assert (reply.status, reply.code) == (406, "not-acceptable")
     assert served.subscriptions.calls == []
 
@@ -305,7 +305,7 @@ async def test_a_reader_that_stalls_is_given_no_more_than_its_buffers_hold(serve
     filler = b'"%b"' % (b"x" * 60_000)
     for position in range(1, 501):
         served.subscriptions.batches.put_nowait([delivered(position, filler)])
-    reader, writer = await asyncio.open_connection(*served.board.address, limit=2**17)
+    reader, writer = await asyncio.open_connection(*served.http.address, limit=2**17)
     writer.write(f"GET {ONE}/events HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
     waiting = 501
     while waiting > served.subscriptions.batches.qsize():

@@ -16,7 +16,8 @@ from shoal.node.node import Dependencies
 from shoal.store.subscriptions import source as source_module
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.nodes import image, opened, small
-from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places, until
+from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places
+from tests.support.waiting import until
 
 
 def rows_of(connection: Any, table: str) -> int:

@@ -16,7 +16,8 @@ from shoal.store.subscriptions import dispatcher as dispatcher_module
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, opened, small
-from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places, until
+from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places
+from tests.support.waiting import until
 
 
 async def append_to(subscriptions: Any) -> None:

@@ -13,7 +13,8 @@ from shoal.errors import AlreadyExists, LeaseExpired
 from shoal.node.node import Dependencies
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.nodes import opened, small
-from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places, until
+from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places
+from tests.support.waiting import until
 
 
 @pytest.fixture

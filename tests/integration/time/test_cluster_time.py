@@ -118,25 +118,25 @@ async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
     async with in_process_cluster(tmp_path, monkeypatch) as made:
         made.clock = lambda: WrongClock(OFF_US, "unknown")
         first = await made.grow(2)
-        assert off_us(await appended(first.board)) > NEAR_US
+        assert off_us(await appended(first.http)) > NEAR_US
         second = made.up["n2"]
         now = {"time": timestamp(time.time_ns() // 1000)}
-        reply = await second.board.call("POST", "/v1/cluster/time", now)
+        reply = await second.http.call("POST", "/v1/cluster/time", now)
         assert (reply.status, reply.json["source"]) == (200, "told")
         await until(lambda: first.node.node.clock.time_message().source == "peer")
-        assert off_us(await appended(first.board)) < NEAR_US
+        assert off_us(await appended(first.http)) < NEAR_US
         seen = await view(first)
         assert {node["id"]: (node["source"], node["known_by"]) for node in seen["boards"]} == {
             "n1": ("peer", "n2"),
             "n2": ("told", "n2"),
         }
         assert seen["apart_ms"] < 1_000
-        late_us = off_us((await first.board.call("GET", "/v1/streams/s/0")).json)
+        late_us = off_us((await first.http.call("GET", "/v1/streams/s/0")).json)
         sent = {"from_position": 1, "to_position": 1, "shift_us": late_us}  # any node accepts it
-        assert (await second.board.call("POST", "/v1/corrections", sent)).status == 200
+        assert (await second.http.call("POST", "/v1/corrections", sent)).status == 200
         for member in (second, first):
             await until(lambda member=member: member.node.node.store("main").corrections.all)  # type: ignore[misc]
-            assert off_us((await member.board.call("GET", "/v1/streams/s/0")).json) < 10 * NEAR_US
+            assert off_us((await member.http.call("GET", "/v1/streams/s/0")).json) < 10 * NEAR_US
 
 
 async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correction_is_undone(
@@ -162,8 +162,7 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
         clock.set_wall(now_us)
         await node.append("s", 4)
         assert (
-            "the events at positions 2 to 3 of store main are dated in the future"
-            in (await shoal()).stdout
+            "the events at positions 2 to 3 of store main are dated in the future" in (await shoal()).stdout
         )
         day = timestamp(now_us - OFF_US)[:10]
         wrong = ("--events-of", f"{day}..{day}", "--shift", "-400d")
@@ -214,4 +213,4 @@ def test_an_invalid_shift_is_refused_with_examples(text: str) -> None:
 
 async def view(member: Member) -> Any:
     """The member's response to `GET /v1/cluster/time`."""
-    return (await member.board.call("GET", "/v1/cluster/time")).json
+    return (await member.http.call("GET", "/v1/cluster/time")).json

@@ -15,7 +15,7 @@ from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.nodes import events, everything, image, opened, small
-from tests.support.fixtures.subscribed_node import until
+from tests.support.waiting import until
 
 HOUR_US = 3_600_000_000
 OLD = NewEvent("measured", 21.5, event_id="m-1", occurred_at="2015-05-01T00:00:00Z")

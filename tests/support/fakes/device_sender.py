@@ -49,13 +49,13 @@ class Sender:
     """One log of a device."""
 
     def __init__(self, node: HttpNode, name: str = "pump", parent: str = "00" * 8) -> None:
-        self.board, self.name, self.parent = node, name, parent
+        self.http, self.name, self.parent = node, name, parent
         self.log = os.urandom(8).hex()
         self.key = KEY
         self.version = 0
 
     async def admin(self, method: str, below: str = "", body: Any = None) -> Reply:
-        return await self.board.call(method, f"/v1/mp/devices/{self.name}{below}", body)
+        return await self.http.call(method, f"/v1/mp/devices/{self.name}{below}", body)
 
     async def register(self, **fields: Any) -> Sender:
         reply = await self.admin("PUT", body={"key": self.key.hex(), **fields})
@@ -74,12 +74,12 @@ class Sender:
         return path, body + mac(self.key, path.encode() + body)
 
     async def post(self, action: str, rest: bytes = b"") -> Reply:
-        return await self.board.call("POST", *self.signed(action, rest))
+        return await self.http.call("POST", *self.signed(action, rest))
 
     async def ask(self, action: str = "hello", rest: bytes = b"") -> Ack:
         """Make a request whose response must be authentic."""
         path, body = self.signed(action, rest)
-        reply = await self.board.call("POST", path, body)
+        reply = await self.http.call("POST", path, body)
         assert reply.body[-32:] == mac(self.key, b"ack" + body[-32:] + reply.body[:-32]), reply
         assert int(reply.headers["Content-Length"]) == len(reply.body)
         hwm, crc, time_ms = struct.unpack_from("<IIQ", reply.body)
@@ -91,7 +91,7 @@ class Sender:
         return (await self.ask("events", batch(payloads, first)))[:2]
 
     async def events(self, stream: str = "") -> Any:
-        reply = await self.board.call("GET", f"/v1/streams/{stream or f'device-{self.name}'}?limit=1000")
+        reply = await self.http.call("GET", f"/v1/streams/{stream or f'device-{self.name}'}?limit=1000")
         return [] if reply.status == 404 else reply.json["events"]
 
     async def stored(self, stream: str = "") -> list[Any]:

@@ -191,7 +191,7 @@ class ScriptedSubscriptions:
 class Served(NamedTuple):
     """A node with scripted subscriptions, and the parts of it that a test may access."""
 
-    board: HttpNode
+    http: HttpNode
     subscriptions: ScriptedSubscriptions
     service: Service
 

@@ -34,7 +34,7 @@ from tests.support.fakes.scripted_node import (
     problem,
 )
 from tests.support.fixtures.clients import Clients
-from tests.support.fixtures.peers import until
+from tests.support.waiting import until
 
 STORED = json_response(
     {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201

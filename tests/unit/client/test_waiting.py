@@ -15,7 +15,7 @@ from shoal.errors import OutcomeUnknown, Timeout, Unreachable
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
 from tests.support.fakes.scripted_node import ScriptedNode, event_stream, json_response, never_respond
 from tests.support.fixtures.clients import Clients
-from tests.support.fixtures.peers import until
+from tests.support.waiting import until
 
 STORED = json_response(
     {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201

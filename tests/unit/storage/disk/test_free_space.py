@@ -13,7 +13,7 @@ from shoal.storage.disk import free_space
 from shoal.storage.disk.free_space import FreeSpace, Reserve
 from shoal.storage.disk.workers import ThreadWorker
 from tests.support.fixtures.nodes import FailingFiles
-from tests.support.fixtures.peers import until
+from tests.support.waiting import until
 
 SIZE = 64 * 1024
 
