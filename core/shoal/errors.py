@@ -149,7 +149,7 @@ class ConditionFailed(ShoalError):
 
 
 class EventIdReused(ShoalError):
-    """The stream already has this event id with different content, or has only some events of the append."""
+    """An event id is already in the stream with different content, or only part of the append is already stored."""
 
     code = "event-id-reused"
     title = "The event id is already used"
@@ -171,7 +171,10 @@ class EventIdReused(ShoalError):
 
 
 class OtherHistory(ShoalError):
-    """The position was saved in another history of the store, so it may now refer to a different event."""
+    """The position belongs to another history of the store, so it may now refer to a different event.
+
+    A new history begins when the store is restored, recovered, or dropped and created again.
+    """
 
     code = "other-history"
     title = "The position belongs to another history of the store"
@@ -191,7 +194,8 @@ class OtherHistory(ShoalError):
 class EventDeleted(ShoalError):
     """An event with this id was deleted with its stream. Nothing was stored.
 
-    To store the event again on purpose, pass `reuse_ids` to the append. The value is valid for this deletion only.
+    To store the event again on purpose, pass this error's `reuse_ids` value to the append. That value is valid for this
+    deletion only.
     """
 
     code = "event-deleted"
@@ -255,7 +259,7 @@ class BeginningRemoved(ShoalError):
 
 
 class Ambiguous(ShoalError):
-    """Several streams have an event with this id. The fact `candidates` lists them."""
+    """Several streams have an event with this id. `facts["candidates"]` lists them."""
 
     code = "ambiguous"
     title = "More than one event has this id"
@@ -276,7 +280,7 @@ class AlreadyExists(ShoalError):
 
 
 class LeaseExpired(ShoalError):
-    """A lease has expired or is unknown, so the call settled nothing. The fact `leases` lists such leases."""
+    """A lease has expired or is unknown, so the call had no effect. `facts["leases"]` lists the invalid leases."""
 
     code = "lease-expired"
     title = "The lease has expired"
@@ -361,7 +365,7 @@ class OutcomeUnknown(Timeout):
     """A write was sent, but no response confirmed or refused it. It may have been applied, or be applied later.
 
     `outcome` is always `unknown`, and `__cause__` is the last failure. For an append, `facts["event_ids"]` lists the
-    events. Search for them, or append them again with the same ids, which never stores an event twice.
+    events. Search for those events, or append them again with the same ids. Such a retry never stores an event twice.
     """
 
     code = "outcome-unknown"
@@ -422,7 +426,7 @@ class DataDirLocked(StorageError):
 
 
 class ConfigError(ShoalError):
-    """A configuration value cannot be used. `key` names it."""
+    """A configuration value cannot be used. `key` is the name of the setting."""
 
     code = "config-error"
     title = "The configuration is not valid"
@@ -487,4 +491,4 @@ def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
 
 
 class TruncatedReadWarning(UserWarning):
-    """A read without a count returned only the first events."""
+    """A read that specified no count reached the default limit, and returned only the first events."""

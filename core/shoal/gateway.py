@@ -47,7 +47,7 @@ from shoal.types import (
 _EXPECTED_VERSIONS: Final = {"any": ANY_VERSION, "no_stream": NO_STREAM, "stream_exists": STREAM_EXISTS}
 _NO_OPTIONS: Final[Mapping[str, Any]] = MappingProxyType({})
 BATCH: Final = 1_000
-"""The default number of events for reads by types or tags. None reads all."""
+"""The default limit on the number of events in a read by types or tags. Pass None to read all events."""
 _DEFAULT_BATCH: Final = DefaultCount(BATCH)
 
 
@@ -154,7 +154,10 @@ class Gateway:
         match: Literal["any", "all"] = "any",
         batch_size: int | None = _DEFAULT_BATCH,
     ) -> list[Event]:
-        """Return the first `batch_size` events (default: 1,000) with any or all tags, using `streams.read_by_tags`."""
+        """Return the first `batch_size` events (default: 1,000) that match `tags`, using `streams.read_by_tags`.
+
+        `match` says whether an event needs any of the tags or all of them.
+        """
         return await self.store(store_id).streams.read_by_tags(tags, match, batch_size)
 
     async def read_all_global(self, store_id: str, offset: int, limit: int) -> list[Event]:
@@ -332,12 +335,12 @@ class Gateway:
         return await self._any().ask("POST", "/v1/verify")
 
     def _any(self) -> RemoteStore:
-        """Any store, for requests about the node itself."""
+        """Return an arbitrary store client, for requests that concern the node rather than a store."""
         return next(iter(self._stores.values()), None) or self.store("main")
 
 
 def _limited(opts: Mapping[str, Any]) -> tuple[int | None, Direction]:
-    """The limit and the direction in the options of a read by time. Raises InvalidRequest."""
+    """Return the limit and the direction from the `opts` of a time-based read. Raises InvalidRequest."""
     if unknown := set(opts) - {"direction", "limit"}:
         raise InvalidRequest(f"opts are direction and limit, not {sorted(unknown)}", pointer="opts")
     return opts.get("limit"), opts.get("direction", "forward")

@@ -22,10 +22,10 @@ IDLE_TICKS_MAX: Final = 16
 
 
 def read_start(log: Log, applied: int | None) -> LogStart:
-    """The core's initial state, for a log whose entries up to `applied` are in the databases. Blocks.
+    """Return the Raft core's initial state, given that the databases contain the entries up to `applied`. Blocks.
 
-    `applied` is None on a node without databases. Such a node applies nothing, so no entries are loaded. The leader
-    reports which entries are committed, and those that another member lacks are fetched from the journal.
+    `applied` is None on a node without databases. Such a node applies nothing, so no entries are loaded. It learns from
+    the leader which entries are committed, and reads entries from the journal when another member lacks them.
     """
     first = log.first_index
     entries = [] if applied is None else [_entry(record) for record in log.read(applied)]
@@ -38,7 +38,7 @@ def _entry(record: LoggedEntry) -> Entry:
 
 
 def configuration_record(configuration: Configuration) -> tuple[Kind, int, int, bytes]:
-    """The first record of a log: all members that begin with the same configuration write the same bytes."""
+    """Return the first record of a log. Members with the same initial configuration write identical bytes."""
     return (Kind.CONFIGURATION, 1, 0, msgspec.msgpack.encode(configuration))
 
 
@@ -48,7 +48,7 @@ def write_first_configuration(log: Log, members: Sequence[Member]) -> None:
 
 
 def require_only_member(own_id: str, configuration: Configuration, data_dir: Path) -> None:
-    """Raises ConfigError if there are other members, because a standalone node could not reach a quorum."""
+    """Raise ConfigError unless `own_id` is the only member: a standalone node could not reach a quorum otherwise."""
     members = [member.node_id for member in configuration.members]
     if members != [own_id]:
         raise ConfigError(
@@ -59,7 +59,7 @@ def require_only_member(own_id: str, configuration: Configuration, data_dir: Pat
 
 
 def begin_log(log: Log, members: Sequence[Member]) -> bool:
-    """Write the first configuration unless a leader has already sent entries. Returns whether it did. Blocks."""
+    """Write the first configuration unless a leader has already sent entries. Return True if it was written. Blocks."""
     if log.last_index == 0:
         write_first_configuration(log, members)
         return True
@@ -69,8 +69,8 @@ def begin_log(log: Log, members: Sequence[Member]) -> bool:
 def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None:
     """Make `own` the only voter in a term above `term`, after a quorum was lost or a backup was restored.
 
-    Existing entries are kept. A new history begins, marked by `random_bytes`, because events that only other members
-    had are lost and their positions will be used again. Blocks. Raises OSError, DiskFull.
+    Existing entries are kept. Events that only other members had stored are lost, and their positions will be reused.
+    The store therefore begins a new history, which `random_bytes` identifies. Blocks. Raises OSError, DiskFull.
     """
     state = HardState(max(term, log.hard_state.term) + 1)
     before = log.configurations[-1][1] if log.configurations else Configuration()
@@ -91,14 +91,17 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
 
 
 class LogWriter:
-    """Writes entries, term and vote on the journal's thread. `give_reserve` frees the space kept for a full disk."""
+    """Writes entries, the term and the vote on the journal's thread.
+
+    `give_reserve` releases the reserve, which is disk space set aside for use when the disk is full.
+    """
 
     def __init__(self, log: Log, give_reserve: Callable[[], None]) -> None:
         self._log = log
         self._give_reserve = give_reserve
 
     def reserve_space(self, size: int, *, use_reserve: bool) -> None:
-        """Reserve space before an entry is proposed, since an entry that followers have cannot be withdrawn."""
+        """Reserve disk space before proposing an entry, because an entry cannot be withdrawn once followers have it."""
         try:
             self._log.reserve_space(size, use_reserve=use_reserve)
         except DiskFull:
@@ -108,9 +111,10 @@ class LogWriter:
             self._log.reserve_space(size, use_reserve=True)
 
     def persist(self, ready: Ready) -> int:
-        """Write durably, and return the duration of the sync in nanoseconds. Raises DiskFull, OSError.
+        """Write `ready` durably, and return the duration of the sync in nanoseconds. Raises DiskFull, OSError.
 
-        Only writes without events may use the reserve: Raft needs them to make progress.
+        Only writes that contain no events may use the reserved disk space, because Raft needs those writes to make
+        progress.
         """
         records: list[tuple[Kind, int, int, bytes]] = []
         state = ready.hard_state
@@ -131,9 +135,9 @@ class LogReader:
     """Reads entries for members that lag too far for the in-memory cache, one message at a time.
 
     `read` runs on the journal's thread, and `release_if_idle` on the event loop. Scanning the segment from its
-    beginning for each message would delay the thread's syncs, so a read continues where the last one ended. It may then
-    return entries that have since been replaced in the log. The core compares terms before it sends anything and
-    requests the same range again, which restarts the reader.
+    beginning for each message would delay the thread's syncs, so each read continues where the previous read ended. A
+    read may therefore return entries that have since been replaced in the log. The Raft core detects stale entries by
+    their terms before it sends anything. It then requests the same range again, which restarts the reader.
     """
 
     def __init__(self, log: Log) -> None:
@@ -144,7 +148,7 @@ class LogReader:
         self._idle_ticks = 0
 
     def read(self, index: int) -> list[Entry]:
-        """At least one entry from `index` on, or an empty list if the journal no longer has that entry."""
+        """Return one or more entries starting at `index`, or an empty list if the journal has dropped that index."""
         self._idle_ticks = 0
         try:
             return self._read(index)
@@ -167,13 +171,16 @@ class LogReader:
         if record is None:
             self._records = None  # at the end: later entries need a new iterator
         if not found or found[0].index != index:
-            self._records = self._peeked = None  # `index` itself is gone
+            self._records = self._peeked = None  # the entry at `index` is no longer in the journal
             return []
         self._next = index + len(found)
         return found
 
     def release_if_idle(self) -> None:
-        """Called by the driver's timer: after `IDLE_TICKS_MAX` calls without a read, free the memory."""
+        """Free the buffered records after `IDLE_TICKS_MAX` calls without a read.
+
+        The driver's timer calls this method.
+        """
         self._idle_ticks += 1
         if self._idle_ticks > IDLE_TICKS_MAX:
             self._records = self._peeked = None

@@ -16,7 +16,7 @@ from shoal.raft.membership import after_change
 from shoal.store.common.ports import Superseded
 
 CHANGE_S: Final = 10.0
-"""How long to wait for a change to be committed. After that its outcome is unknown."""
+"""How long to wait for a change to be committed. After this timeout, the outcome of the change is unknown."""
 
 Change = Callable[[Configuration], Configuration]
 
@@ -31,14 +31,14 @@ class MembershipChanges:
         self._lock = asyncio.Lock()
 
     def require_leader(self) -> None:
-        """Raises NoLeader unless this node leads."""
+        """Raise NoLeader unless this node is the leader."""
         if not self._driver.serves:
             raise NoLeader("only the leader does this, and this node does not lead now: try again")
 
     async def make(self, change: Change) -> None:
-        """Apply `change` to the configuration in force, and wait until the result is committed.
+        """Apply `change` to the current configuration, and wait until the result is committed.
 
-        Raises InvalidRequest for a change that is not allowed, NoLeader, Unavailable, Timeout.
+        Raises InvalidRequest if the change is not allowed. Also raises NoLeader, Unavailable, Timeout.
         """
         async with self._lock:
             self.require_leader()

@@ -12,17 +12,23 @@ from shoal.store.common.ports import Proposed, Superseded
 
 
 class Proposals:
-    """The entries that this node has proposed, and that are neither committed nor superseded yet."""
+    """Tracks this node's proposals until each is committed or superseded."""
 
     def __init__(self) -> None:
         self._pending: dict[int, tuple[int, Callable[[Proposed | BaseException], None]]] = {}
 
     def add(self, index: int, term: int, done: Callable[[Proposed | BaseException], None]) -> None:
-        """Remember a proposal. `done` gets `Proposed` when it is committed, or `Superseded` when it never will be."""
+        """Track a proposal.
+
+        `done` is called with `Proposed` on commit, or `Superseded` if a commit becomes impossible.
+        """
         self._pending[index] = (term, done)
 
     def dispatch(self, entries: Sequence[Entry], take: Callable[[Sequence[Entry]], None]) -> None:
-        """Report committed entries in the order of the log. `take` gets all but this node's own commands."""
+        """Dispatch committed entries in log order, and complete the pending proposals among them.
+
+        `take` is called with all entries except the commands that this node proposed.
+        """
         if not self._pending:
             take(entries)
             return
@@ -43,15 +49,15 @@ class Proposals:
             take(foreign)
 
     def _supersede_before(self, committed_term: int) -> None:
-        """Fail pending proposals of earlier terms: after a commit of a later term, they can no longer be committed."""
+        """Fail the pending proposals of terms before `committed_term`, because they can no longer be committed."""
         for index in [i for i, (term, _) in self._pending.items() if term < committed_term]:
             self._pending.pop(index)[1](Superseded(committed_term))
 
 
 class ReadRequests:
-    """Batches the reads of one loop iteration into one read index request.
+    """Batches the reads of one event loop iteration into one read index request.
 
-    `ask` is called with the id of each request, and with whether a quorum must confirm it.
+    `ask` is called with the id of each request and a flag that says whether a quorum must confirm the read index.
     """
 
     def __init__(self, ask: Callable[[int, bool], None]) -> None:
@@ -62,7 +68,7 @@ class ReadRequests:
         self._last_id = 0
 
     def add(self, *, confirmed: bool) -> asyncio.Future[int]:
-        """Add a read to the next request. The future gets the index, or -1 if no leader can respond."""
+        """Add a read to the next request. The future resolves to the read index, or to -1 if no leader can respond."""
         future: asyncio.Future[int] = self._loop.create_future()
         gathering = self._gathering.setdefault(confirmed, [])
         if not gathering:
@@ -76,7 +82,7 @@ class ReadRequests:
         self._ask(self._last_id, confirmed)
 
     def complete(self, read_id: int, index: int) -> None:
-        """Give the index to all reads of a request."""
+        """Resolve all reads of the request `read_id` with `index`."""
         for future in self._asked.pop(read_id):
             resolve(future, index)
 

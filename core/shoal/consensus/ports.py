@@ -24,7 +24,7 @@ class LoggedEntry(Protocol):
 
 
 class Log(Protocol):
-    """The journal. Methods that read or write run on its thread. The attributes reflect the last such call."""
+    """The journal. Its I/O methods run on the journal's thread, and its attributes reflect the most recent call."""
 
     first_index: int
     previous_term: int
@@ -44,14 +44,14 @@ class Log(Protocol):
         """Begin the next segment if the current one has no space for the payload. Raises DiskFull."""
 
     def read(self, after: int) -> Iterable[LoggedEntry]:
-        """The entries after an index."""
+        """Return the entries whose index is greater than `after`."""
 
 
 class LogWorker(Protocol):
     """The journal's thread."""
 
     def submit(self, job: Callable[[], object], done: Callable[[Any], None] | None = None) -> None:
-        """Run `job` on the thread, then `done` with its result or exception on the event loop."""
+        """Run `job` on the journal's thread, then call `done` on the event loop with the job's result or exception."""
 
 
 class Peers(Protocol):

@@ -1,5 +1,5 @@
-"""The part of a node that serves microcontrollers.
+"""The part of a node that serves microcontrollers (devices).
 
-It contains their wire format, the registry of their keys, the storing of their events, and their application releases.
-See docs/design/micropython.md.
+This package defines their wire format, keeps the registry of their keys, stores their events, and offers them
+application releases. See docs/design/micropython.md.
 """

@@ -20,7 +20,7 @@ from shoal.errors import InvalidRequest, NotFound, ShuttingDown, Unavailable
 POLL_S: Final = 1.0
 """How often a member of a cluster checks for devices that were registered through another member."""
 JOIN_S: Final = 15.0
-"""How often the group is joined on network interfaces that have come up."""
+"""How often to join the multicast group on network interfaces that have come up since the previous attempt."""
 
 _ANY: Final = "0.0.0.0"  # noqa: S104 - only a socket with this address receives broadcasts
 _PROBE_BYTES: Final = 128
@@ -29,7 +29,10 @@ _log = logging.getLogger("shoal.devices")
 
 
 class Responder:
-    """Keep `run` running under a supervisor. `urls` are those at which the node listens; devices use IPv4."""
+    """Responds to probes while `run` is active. The caller should run it under a supervisor.
+
+    `urls` are the URLs at which the node listens. An IPv4 URL is preferred, because devices use IPv4.
+    """
 
     def __init__(self, registry: Registry, config: Config, urls: Sequence[str]) -> None:
         self._registry = registry
@@ -42,16 +45,20 @@ class Responder:
         self._woken = asyncio.Event()
 
     def wake(self) -> None:
-        """Have `run` read the registry again."""
+        """Wake `run` so that it reloads the registry."""
         self._woken.set()
 
     async def run(self) -> None:
-        """Listen while devices are registered, until cancelled. A standalone node without devices has no timer."""
+        """Listen for probes whenever any device is registered, until cancelled.
+
+        A standalone node without devices does not poll the registry, but sleeps until `wake` is called.
+        """
         try:
             while True:
                 self._woken.clear()
                 pause_s: float | None = POLL_S
-                with suppress(Unavailable):  # usual until a cluster has a leader; the known devices stay
+                # Unavailable is normal until the cluster has a leader. Keep the devices that were loaded earlier.
+                with suppress(Unavailable):
                     await self._follow_registry()
                     if self._config.mode != "cluster":
                         pause_s = JOIN_S if self._devices else None
@@ -64,7 +71,7 @@ class Responder:
     async def _follow_registry(self) -> None:
         try:
             self._devices = await self._registry.all()
-        except (NotFound, ShuttingDown):  # a witness has no stores, and a new member has none yet
+        except (NotFound, ShuttingDown):  # A witness never has stores, and a new member has no stores yet.
             self._devices = {}
         now = asyncio.get_running_loop().time()
         if not self._devices:
@@ -110,7 +117,8 @@ class Responder:
         self._sockets, self._join_at = [], 0.0
 
     def _respond(self, readable: socket.socket) -> None:
-        # Anybody can send anything to this port, and a device repeats a probe whose response is lost.
+        # Errors are ignored: anybody can send garbage to this port, and a device repeats its probe if it gets no
+        # response.
         with suppress(InvalidRequest, OSError):
             datagram, sender = readable.recvfrom(_PROBE_BYTES)
             signed = wire.split_mac(datagram)
@@ -119,11 +127,11 @@ class Responder:
                 self._sockets[-1].sendto(wire.encode_location(key, signed.mac, self._url_for(sender)), sender)
 
     def _url_for(self, sender: tuple[str, int]) -> str:
-        """The URL of this node in the network of the sender."""
+        """Return the URL at which `sender` can reach this node."""
         if self._config.advertise is not None:
             return f"{self._url.scheme}://{self._config.advertise}"
         if self._host != _ANY:
             return self._url.geturl()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as route:
-            route.connect(sender)  # sends nothing, but has the kernel choose the address
+            route.connect(sender)  # sends nothing, but makes the kernel choose the local address
             return f"{self._url.scheme}://{route.getsockname()[0]}:{self._url.port}"

@@ -1,4 +1,7 @@
-"""Turns the records of a device into events. Each record yields an event, so none is lost or blocks its log."""
+"""Converts the records of a device's log to events.
+
+Even an invalid record yields an event, so no record is lost or blocks the records after it.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,17 @@ _encode: Final = msgspec.json.encode
 
 
 class Source(NamedTuple):
-    """Where records come from. `streams` has the patterns that the device may write besides its own stream."""
+    """The device, log and request that records come from.
+
+    `streams` lists the patterns of the streams that the device may write to, besides its own stream.
+    """
 
     device: str
     streams: Sequence[str]
     log: str
     request: wire.Request
     node_ms: int
-    """The time of the node when the request arrived, or 0 if it does not know the time."""
+    """The node's time when the request arrived, or 0 if the node does not know the time."""
 
     @property
     def own_stream(self) -> str:
@@ -36,12 +42,12 @@ class Source(NamedTuple):
         return f"device-{self.device}"
 
     def event_id(self, log: str, seq: int) -> str:
-        """The id of the event for a record in one of the device's logs."""
+        """Return the event id for record `seq` of the device's log `log`."""
         return f"{self.device}/{log}/{seq}"
 
 
 class Draft(NamedTuple):
-    """An event without its id. `record` is None for a notice."""
+    """An event that has no id yet. `record` is None if the event reports a `Notice` from the node."""
 
     record: wire.Record | None
     stream: str
@@ -52,13 +58,16 @@ class Draft(NamedTuple):
     occurred_us: int | None = None
 
     def is_stored_as(self, event: Event) -> bool:
-        """Whether an event was made from the same record. Their times may differ, since the node computes them."""
+        """Return whether `event` was made from this draft's record.
+
+        Timestamps are not compared, because the node computes them and the results may vary.
+        """
         same = (event.stream_id, event.event_type, event.data_raw) == (self.stream, self.type, self.data)
         return same and (event.metadata or {}).get("crc") == self.metadata["crc"]
 
 
 class Drafter:
-    """Makes the events of one request. `tombstoned` has the streams that are known to be deleted permanently."""
+    """Builds the draft events for one request. `tombstoned` lists the streams known to be permanently deleted."""
 
     def __init__(self, source: Source, limits: Limits, tombstoned: Collection[str] = ()) -> None:
         self._source = source
@@ -66,15 +75,18 @@ class Drafter:
         self._tombstoned = tombstoned
         self._own = own = source.own_stream
         self._allowed = [compile_wildcard(pattern) for pattern in (own, *source.streams)]
-        # No client can delete a system stream.
+        # If the device's own stream is tombstoned, send reports to a system stream, which no client can delete.
         self._reports = checks.SYSTEM_PREFIX + own if own in tombstoned else own
 
     def of_notice(self, notice: Notice) -> Draft:
-        """The event for a notice."""
+        """Return the draft event for a notice."""
         return Draft(None, self._reports, notice.type, _encode(notice.data), {"device": self._source.device})
 
     def of_record(self, record: wire.Record) -> Draft:
-        """The event in a record, or `device.rejected` with its bytes in Base64 if that cannot be stored."""
+        """Return the draft event for a record.
+
+        A record that cannot be stored becomes a `device.rejected` event, which contains the record's bytes in Base64.
+        """
         metadata = {"device": self._source.device, "crc": record.crc}
         try:
             sent = wire.decode_payload(record.payload)
@@ -103,7 +115,7 @@ class Drafter:
 
 
 def _time_of(sent: wire.Payload, source: Source) -> tuple[int | None, str]:
-    """When an event happened, if that is known and plausible, and its `time_quality`."""
+    """Return the event's time in microseconds (None if unknown or implausible) and its `time_quality`."""
     time_ms, quality = sent.time_ms, wire.QUALITIES[sent.quality]
     if quality == "unknown":
         if sent.clock != source.request.clock or not source.node_ms:
@@ -116,10 +128,10 @@ def _time_of(sent: wire.Payload, source: Source) -> tuple[int | None, str]:
 def writes_of(
     drafts: Iterable[Draft], source: Source, taken_in: Collection[str], new_id: Callable[[], bytes]
 ) -> list[TimedWrite]:
-    """The writes, in the order of the log.
+    """Group the drafts into writes, keeping the order of the device's log.
 
-    In the streams `taken_in`, the derived ids are already in use. Events there get new ids, and keep the derived id in
-    their metadata.
+    An event's id is normally derived from its record. `taken_in` lists the streams in which those ids are already in
+    use. Events for these streams get new ids, and the derived id is saved in their metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:

@@ -1,4 +1,4 @@
-"""Authenticates and handles the requests of devices, and remembers in memory when each was last seen."""
+"""Authenticates and handles the requests of devices, and tracks in memory when each device was last seen."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class FleetNode(Protocol):
     @property
     def clock(self) -> Clock: ...
     def store(self, name: str) -> LocalStore:
-        """Raises NotFound."""
+        """Return the store `name`. Raises NotFound."""
 
 
 class _Outcome(NamedTuple):
@@ -42,7 +42,7 @@ class _Outcome(NamedTuple):
 
 
 class _Contact(msgspec.Struct):
-    """The last request of a device. This is not stored, so that a device without new events does not wear the card."""
+    """Details of a device's latest request. They are kept in memory only, so that idle devices do not wear the card."""
 
     in_flight: bool = False
     version: int | None = None
@@ -65,7 +65,7 @@ class Fleet:
     async def respond(
         self, name: str, log: str, action: Action, body: bytes, address: str | None
     ) -> tuple[bytes, bool]:
-        """The signed response to a request, and whether its batch contradicts the mark.
+        """Handle a request. Return the signed response, and whether the batch contradicts the log's high-water mark.
 
         Raises Unauthorized, InvalidRequest, NotFound, Unavailable.
         """
@@ -116,7 +116,10 @@ class Fleet:
         return _Outcome(mark, news, contradicts(batch, mark))
 
     async def _pending_changes(self, device: Device, key: bytes, running: int) -> bytes:
-        """What a device that uses this key and runs this version should change."""
+        """Return the release offer and key rotation that are pending for a device, as JSON (empty if there are none).
+
+        `key` is the key that the device signed with, and `running` is its application version.
+        """
         news: dict[str, int | str] = {}
         if (offered := await self.releases.version(device.target)) > running:
             news["offer"] = offered
@@ -125,7 +128,7 @@ class Fleet:
         return msgspec.json.encode(news) if news else b""
 
     def _known_time_ms(self) -> int:
-        """The time, or 0 if this node has no clock that devices should follow."""
+        """Return the wall-clock time, or 0 if this node's clock is too unreliable for devices to follow."""
         reading = self._clock.wall()
         return (
             reading.epoch_us // 1000 if reading.quality != "unknown" and is_plausible(reading.epoch_us) else 0
@@ -137,7 +140,7 @@ class Fleet:
         self._contacts.pop(name, None)
 
     async def view(self, name: str, device: Device) -> RegisteredDevice:
-        """What an administrator sees of a device. Raises Unavailable."""
+        """Return the description of a device that is shown to administrators. Raises Unavailable."""
         marks, contact = await load_marks(self._store(), name), self._contacts[name]
         registered = await self.registry.load()
         return RegisteredDevice(

@@ -1,4 +1,4 @@
-"""How far the logs of a device are stored, and what a batch adds to that."""
+"""Tracks how much of each device log has been stored, and determines which records of a batch are new."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ import msgspec
 from shoal.devices.wire import Batch, Record
 
 LOGS_MAX: Final = 16
-"""How many logs of a device are remembered. The one that was silent for longest is forgotten first."""
+"""How many logs are tracked per device. The log that has been inactive the longest is evicted first."""
 CONFLICT_PAUSE_MS: Final = 3_600_000
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True):
-    """The number (high-water mark) and the CRC of the last record of a log that is stored."""
+    """The high-water mark of a log: the sequence number (`hwm`) and CRC of its last stored record."""
 
     log: str
     hwm: int = 0
@@ -22,13 +22,16 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Marks(msgspec.Struct, frozen=True, array_like=True):
-    """The marks of a device, most recently moved first, and when a conflict was last reported."""
+    """The high-water marks of a device's logs, most recently advanced first.
+
+    `conflict_ms` is the time of the latest `device.conflict` notice.
+    """
 
     logs: tuple[Mark, ...] = ()
     conflict_ms: int | None = None
 
     def of(self, log: str) -> Mark:
-        """The mark of a log; it is at 0 for an unknown one."""
+        """Return the high-water mark of `log`. An unknown log has a mark of 0."""
         return next((mark for mark in self.logs if mark.log == log), Mark(log))
 
 
@@ -40,7 +43,7 @@ class Notice(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The records after the mark, what to report about them, and the marks when they are stored."""
+    """The new records of a batch, the notices about them, and the high-water marks to save with them."""
 
     records: list[Record]
     notices: list[Notice]
@@ -48,7 +51,7 @@ class Progress(NamedTuple):
 
 
 def contradicts(batch: Batch, mark: Mark) -> bool:
-    """Whether the batch shows that the device has other records up to the mark than those that are stored."""
+    """Return whether the batch's CRC at the high-water mark differs from the stored CRC, meaning the records differ."""
     return _crcs(batch).get(mark.hwm, mark.crc) != mark.crc
 
 
@@ -57,13 +60,16 @@ def _crcs(batch: Batch) -> dict[int, int]:
 
 
 def _continued(marks: Marks, batch: Batch) -> int:
-    """The highest mark whose CRC occurs in the batch. This identifies the parent of a log that has lost its id."""
+    """Return the highest high-water mark whose CRC occurs in the batch, or 0.
+
+    A matching CRC identifies the parent log even if the device has lost the parent's id.
+    """
     crcs = _crcs(batch)
     return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)
 
 
 def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: int) -> Progress | None:
-    """What a batch adds; None if it has nothing new or contradicts the mark."""
+    """Return the progress that `batch` makes, or None if it has no new records or contradicts the high-water mark."""
     mark = marks.of(log)
     records = [record for record in batch.records if record.seq > mark.hwm]
     if not records or contradicts(batch, mark):

@@ -1,4 +1,4 @@
-"""Stores the new records of a batch and moves the mark of their log, in one command."""
+"""Stores the new records of a batch and advances their log's high-water mark, both in one command."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ _log = logging.getLogger("shoal.devices")
 
 
 async def load_marks(store: LocalStore, device: str) -> Revision[Marks]:
-    """The marks of a device. Raises Unavailable."""
+    """Load the high-water marks of a device's logs. Raises Unavailable."""
     return await store.documents.load(f"devices/marks/{device}", partial(_decode, device))
 
 
 def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks:
     try:
         return msgspec.json.decode(content or b"[]", type=Marks)
-    except ValueError as error:  # as with a forgotten mark, the ids of its events prevent duplicates
+    except ValueError as error:  # losing the marks is safe: the event ids still prevent duplicates
         _log.warning(
             "the stored progress of device %r is damaged (%r). Its next batch restores it, and may be reported as "
             "a gap. Run `shoal verify` to check for other damage",
@@ -38,7 +38,7 @@ def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks
 
 
 async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds, now_ms: int) -> Mark:
-    """Store what a batch adds, and return the mark of its log when that is committed. Raises Unavailable."""
+    """Store the new records of a batch, and return the log's high-water mark after the commit. Raises Unavailable."""
     before, parent = await load_marks(store, source.device), source.request.parent
     progress = advance(before.value, source.log, parent, batch, now_ms)
     if progress is None:
@@ -46,9 +46,10 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
     taken_in: set[str] = set()
-    while True:  # each refusal names a stream, which is not refused for the same reason again
+    # The loop ends because each failed save names a stream, and that stream cannot fail for the same reason twice.
+    while True:
         drafts = await _drafts(store, source, progress)
-        # If ids are taken, this may be a log whose mark was forgotten.
+        # If event ids are already in use, this log's mark may have been evicted, so look for its records too.
         drafts = await _not_stored(store, source, drafts, [mark, *earlier] if taken_in else earlier)
         writes = writes_of(drafts, source, taken_in, lambda: ids.take(1)[0])
         try:
@@ -56,7 +57,7 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
         except (EventIdReused, EventDeleted) as error:
             taken_in.add(error.stream_id)
         except StreamTombstoned:
-            continue  # it was deleted just now, and `_drafts` will see that
+            continue  # the stream was deleted just now; the next `_drafts` call detects that
         else:
             return mark
 
@@ -75,7 +76,7 @@ async def _drafts(store: LocalStore, source: Source, progress: Progress) -> list
 async def _not_stored(
     store: LocalStore, source: Source, drafts: list[Draft], logs: Sequence[Mark]
 ) -> list[Draft]:
-    """The drafts without those whose records are stored under one of these logs."""
+    """Return `drafts` without the records that have already been stored as part of any of `logs`."""
     by_id = {
         source.event_id(mark.log, draft.record.seq): draft
         for mark in logs

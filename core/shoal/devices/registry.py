@@ -1,4 +1,7 @@
-"""The registered devices and their keys. The keys are the secrets of the document, so backups do not have them."""
+"""The registered devices and their keys.
+
+The keys are stored in the secret part of the registry document, which backups exclude.
+"""
 
 from __future__ import annotations
 
@@ -25,16 +28,17 @@ _DOCUMENT: Final = "devices/registry"
 _NO_KEY: Final = bytes(32)
 _Pattern = Annotated[str, Meta(min_length=1, max_length=128)]
 _ENTRY: Final = re.compile(rb'"([A-Za-z0-9_.-]+)":')
-"""The beginning of an entry in a stored document. It cannot occur inside a value, where quotes are escaped."""
+"""Matches the start of an entry in the stored JSON. It cannot match inside a value, where quotes are escaped."""
 
 T = TypeVar("T")
 _log = logging.getLogger("shoal.devices")
 
 
 class DeviceRegistration(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A microcontroller. `key` is in hex, and so is `salt`, which is given if the key is being rotated.
+    """The registration of a microcontroller. `key` and `salt` are in hex. `salt` is given only during a key rotation.
 
-    It is offered the releases for `target`. It may write to `device-NAME`, and to streams that match one of `streams`.
+    The device is offered the releases for `target`. It may write to `device-NAME`, and to streams that match a pattern
+    in `streams`.
     """
 
     key: Annotated[str, Meta(pattern="^[0-9a-fA-F]{64}$")]
@@ -44,7 +48,7 @@ class DeviceRegistration(msgspec.Struct, frozen=True, forbid_unknown_fields=True
 
 
 class Keys(msgspec.Struct, frozen=True, array_like=True):
-    """The key of a device, and during a rotation the salt for its next one."""
+    """The key of a device. During a rotation, `salt` is the salt from which the next key is derived."""
 
     key: bytes
     salt: bytes = b""
@@ -56,7 +60,7 @@ class Keys(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Device(msgspec.Struct, frozen=True, array_like=True):
-    """A registered device. It has no `keys` after a restore."""
+    """A registered device. `keys` is None after a restore, because backups contain no keys."""
 
     target: str
     streams: tuple[str, ...]
@@ -68,7 +72,10 @@ _decode_keys: Final[Callable[[bytes], Keys | None]] = msgspec.json.Decoder(Keys 
 
 
 class Registered(NamedTuple):
-    """The stored registry. Devices whose entry is `damaged` have no key. Devices may be missing unless `whole`."""
+    """The decoded registry.
+
+    `damaged` names the devices whose entry is corrupt; they have no key. If `whole` is false, devices may be missing.
+    """
 
     devices: Mapping[str, Device]
     damaged: frozenset[str]
@@ -76,7 +83,7 @@ class Registered(NamedTuple):
 
     @property
     def problem(self) -> str | None:
-        """What is damaged and how to repair it, or None."""
+        """A message that says what is damaged and how to repair it, or None if the registry is intact."""
         if self.whole:
             return None
         names = f" (entries of {', '.join(sorted(self.damaged))})" if self.damaged else ""
@@ -87,15 +94,19 @@ class Registered(NamedTuple):
 
 
 def signing_key(device: Device | None, signed: wire.Signed) -> bytes | None:
-    """The key of the device that made a MAC, if any did."""
+    """Return the device's key that produced the MAC of `signed`, or None if no key matches."""
     if device is None or device.keys is None:
-        signed.is_by(_NO_KEY)  # so that an unknown name takes about as long as a wrong key
+        # Compute a MAC anyway, so that rejecting an unknown name takes about as long as rejecting a wrong key.
+        signed.is_by(_NO_KEY)
         return None
     return next(filter(signed.is_by, device.keys.accepted), None)
 
 
 class Registry:
-    """The devices. Any node can read them. All methods raise Unavailable, and NotFound without the store."""
+    """The device registry, which any node can read.
+
+    All methods may raise Unavailable. They raise NotFound if the store does not exist.
+    """
 
     def __init__(self, store: Callable[[], LocalStore]) -> None:
         self._store = store
@@ -104,7 +115,7 @@ class Registry:
         """Called after each change that was made through this node."""
 
     async def load(self) -> Registered:
-        """The devices, and what is damaged."""
+        """Load the devices, together with a description of any damage to the registry."""
         return (await self._store().documents.load(_DOCUMENT, _decode)).value
 
     async def all(self) -> Mapping[str, Device]:
@@ -112,7 +123,7 @@ class Registry:
         return (await self.load()).devices
 
     async def get(self, name: str) -> Device:
-        """One device. Raises NotFound."""
+        """Return the device `name`. Raises NotFound."""
         return _named(await self.all(), name)
 
     async def register(self, name: str, wanted: DeviceRegistration) -> None:
@@ -127,11 +138,11 @@ class Registry:
                     raise AlreadyExists(
                         f"device {name!r} has another key: choose another name, or revoke it first"
                     )
-                keys = known  # only the node knows the progress of a rotation
+                keys = known  # keep the stored keys: only the node knows how far a rotation has progressed
             devices[name] = Device(wanted.target, wanted.streams, keys)
 
     async def revoke(self, name: str) -> None:
-        """Remove a device, even if the disk is full. Its marks stay. Raises NotFound."""
+        """Remove a device, even if the disk is full. The high-water marks of its logs are kept. Raises NotFound."""
         async with self._changing(urgent=True) as devices:
             _named(devices, name)
             del devices[name]
@@ -149,14 +160,14 @@ class Registry:
         return keys
 
     async def end_rotation(self, name: str, keys: Keys) -> None:
-        """Accept only the newer of these keys from now on, if the device still has them."""
+        """Finish a rotation by accepting only the new key. Does nothing if the device's stored keys are not `keys`."""
         async with self._changing() as devices:
             if name in devices and devices[name].keys == keys:
                 devices[name] = replace(devices[name], keys=Keys(keys.accepted[-1]))
 
     @asynccontextmanager
     async def _changing(self, *, urgent: bool = False) -> AsyncIterator[dict[str, Device]]:
-        """Yield a copy of the devices, and save it if it was changed."""
+        """Yield a mutable copy of the devices, and save the copy afterwards if it was changed."""
         async with self._lock:
             documents = self._store().documents
             before = await documents.load(_DOCUMENT, _decode)
@@ -180,7 +191,7 @@ def _encode(devices: Mapping[str, Device]) -> tuple[bytes, bytes]:
 
 
 def _decode(public: bytes | None, secret: bytes | None) -> Registered:
-    """Decode each entry separately, so that a damaged one affects no other device."""
+    """Decode the registry entry by entry, so that a damaged entry affects no other device."""
     devices, devices_whole = _entries(public, _decode_device)
     keys, keys_whole = _entries(secret, _decode_keys)
     found: dict[str, Device] = {}
@@ -189,7 +200,7 @@ def _decode(public: bytes | None, secret: bytes | None) -> Registered:
         device, key = devices.get(name, UNSET), keys.get(name, None if keys_whole else UNSET)
         if device is UNSET or key is UNSET:
             damaged.add(name)
-        # Without a key, a device whose permissions are unknown cannot write anything.
+        # If a device's permissions are unreadable, drop its key so that it cannot write anything.
         found[name] = Device("default", ()) if device is UNSET else replace(device, keys=key or None)
     registered = Registered(found, frozenset(damaged), devices_whole and keys_whole and not damaged)
     if registered.problem is not None:
@@ -198,12 +209,12 @@ def _decode(public: bytes | None, secret: bytes | None) -> Registered:
 
 
 def _entries(content: bytes | None, decode: Callable[[bytes], T]) -> tuple[dict[str, T | UnsetType], bool]:
-    """The entries of a JSON object, with UNSET for damaged ones, and whether the object itself is intact."""
+    """Return the entries of a JSON object, and whether the object itself is intact. Damaged entries map to UNSET."""
     try:
         parts = msgspec.json.decode(content or b"{}", type=dict[str, msgspec.Raw])
         raw, whole = {name: bytes(part) for name, part in parts.items()}, True
     except (ValueError, RecursionError):
-        # Each value is followed by one byte, a comma or the closing brace.
+        # Split the text at the entry names. Each value is followed by one byte to strip: a comma or the closing brace.
         _, *pieces = _ENTRY.split(content or b"")
         raw, whole = (
             {name.decode(): part[:-1] for name, part in zip(pieces[::2], pieces[1::2], strict=True)},

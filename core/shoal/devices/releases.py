@@ -1,4 +1,4 @@
-"""The applications that are offered to devices, one for each target. Only the devices can check their signatures."""
+"""The application releases that are offered to devices, one per target. Only devices can verify the signatures."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _log = logging.getLogger(__name__)
 
 
 class SignedRelease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An application for microcontrollers: its manifest, the Ed25519 signature of that, and the files by name."""
+    """An application for microcontrollers: its manifest, the manifest's Ed25519 signature, and its files by name."""
 
     manifest: Annotated[bytes, Meta(max_length=4096)]
     signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
@@ -36,7 +36,7 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class _Latest(msgspec.Struct, frozen=True):
-    """The last release for a target. Its version stays when it is withdrawn, because devices may be running it."""
+    """The latest release for a target. `version` is kept after a withdrawal, because devices may still run it."""
 
     version: int = 0
     release: SignedRelease | None = None
@@ -45,7 +45,7 @@ class _Latest(msgspec.Struct, frozen=True):
 def _decode_latest(content: bytes | None, _secrets: bytes | None) -> _Latest:
     try:
         return msgspec.json.decode(content or b"{}", type=_Latest)
-    except ValueError as error:  # devices must still be able to send their events
+    except ValueError as error:  # Do not raise: devices must still be able to send their events.
         _log.warning("a stored release is damaged (%s): run `shoal verify`, and release it again", error)
         return _Latest()
 
@@ -53,7 +53,7 @@ def _decode_latest(content: bytes | None, _secrets: bytes | None) -> _Latest:
 def _decode_targets(content: bytes | None, _secrets: bytes | None) -> list[str]:
     try:
         return msgspec.json.decode(content or b"[]", type=list[str])
-    except ValueError as error:  # devices must still be able to send their events
+    except ValueError as error:  # Do not raise: devices must still be able to send their events.
         _log.warning(
             "the list of releases is damaged (%s): run `shoal verify`, and release them again", error
         )
@@ -61,7 +61,10 @@ def _decode_targets(content: bytes | None, _secrets: bytes | None) -> list[str]:
 
 
 def checked_version(target: str, release: SignedRelease) -> int:
-    """The version of a release whose manifest describes this target and these files. Raises InvalidRequest."""
+    """Check that the manifest matches `target` and the release's files, and return the version.
+
+    Raises InvalidRequest.
+    """
     if (size := sum(map(len, release.files.values()))) > FILES_BYTES:
         raise BodyTooLarge(f"the files have {size} bytes, {FILES_BYTES} are allowed", pointer="/files")
     try:
@@ -81,21 +84,24 @@ def checked_version(target: str, release: SignedRelease) -> int:
 
 
 class Releases:
-    """Each release is a document. Another one lists their targets, to limit them. All methods raise Unavailable."""
+    """Stores each release as a document. All methods may raise Unavailable.
+
+    A separate document lists the targets, so that their number can be limited.
+    """
 
     def __init__(self, store: Callable[[], LocalStore]) -> None:
         self._store = store
         self._lock = asyncio.Lock()
 
     async def version(self, target: str) -> int:
-        """The version that is offered for a target, or 0."""
+        """Return the version that is offered for `target`, or 0 if there is none."""
         if target not in (await self._targets()).value:
             return 0
         latest = (await self._latest(target)).value
         return 0 if latest.release is None else latest.version
 
     async def file(self, target: str, version: int, name: str) -> bytes:
-        """A file of the offered release. The empty name means its signature and manifest. Raises NotFound."""
+        """Return a file of the offered release, or the signature and manifest if `name` is empty. Raises NotFound."""
         latest = (await self._latest(target)).value
         if latest.release is None or latest.version != version:
             raise NotFound(f"version {version} is not offered for {target!r}")

@@ -6,16 +6,17 @@ import msgspec
 
 
 class DeviceLog(msgspec.Struct, frozen=True):
-    """A log of a microcontroller, and the number of its last stored record."""
+    """A log of a microcontroller. `hwm` is the sequence number of the log's last stored record."""
 
     log: str
     hwm: int
 
 
 class RegisteredDevice(msgspec.Struct, frozen=True):
-    """A microcontroller, with its latest log first. `has_key` is false after a restore, until it is registered again.
+    """A registered microcontroller. `logs` lists its most recently active log first.
 
-    `version`, `last_seen`, `address` and `last_error` are what the responding node has seen since it started.
+    `has_key` is false after a restore, until the device is registered again. `version`, `last_seen`, `address` and
+    `last_error` reflect only the requests that the responding node has seen since it started.
     """
 
     name: str

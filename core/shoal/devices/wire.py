@@ -1,4 +1,4 @@
-"""The bytes that microcontrollers and nodes exchange. Decoders raise InvalidRequest, and nothing else."""
+"""The wire format between microcontrollers and nodes. Decoders raise only InvalidRequest."""
 
 from __future__ import annotations
 
@@ -39,12 +39,16 @@ class Signed(NamedTuple):
     mac: bytes
 
     def is_by(self, key: bytes) -> bool:
-        """Whether the MAC was made with this key."""
+        """Return whether the MAC was computed with `key`."""
         return hmac.compare_digest(mac(key, self.message), self.mac)
 
 
 class Request(NamedTuple):
-    """The fields of every request. `parent` is the id of the log before it diverged, and `clock` gave `now_ms`."""
+    """The fields that all requests share.
+
+    If the device's log has diverged, `parent` is the log's previous id. `clock` identifies the device clock from which
+    `now_ms` was read.
+    """
 
     parent: str | None
     clock: int
@@ -62,7 +66,7 @@ class Record(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """Consecutive records from the number `first` on, and the CRC of the record before them."""
+    """Consecutive records starting at sequence number `first`, and the CRC of the preceding record."""
 
     first: int
     previous_crc: int
@@ -70,7 +74,7 @@ class Batch(NamedTuple):
 
 
 class Payload(NamedTuple):
-    """An event as a device has recorded it. An empty `stream` means the device's own."""
+    """An event as recorded by a device. An empty `stream` means the device's own stream."""
 
     format: int
     quality: int
@@ -82,22 +86,22 @@ class Payload(NamedTuple):
 
 
 def mac(key: bytes, *parts: bytes) -> bytes:
-    """HMAC-SHA256 of the parts, one after the other."""
+    """Return the HMAC-SHA256 of the concatenated parts."""
     return hmac.digest(key, b"".join(parts), "sha256")
 
 
 def rotated_key(key: bytes, salt: bytes) -> bytes:
-    """The key that replaces `key`. Both sides compute it, so it is never sent."""
+    """Derive the key that replaces `key`. The device and the node both compute the new key, so it is never sent."""
     return mac(key, b"rotate", salt)
 
 
 def split_mac(sent: bytes, path: str = "") -> Signed:
-    """Separate a datagram, or the body of a request to `path`, from its MAC."""
+    """Split a datagram or request body into message and MAC. For a request, the MAC also covers `path`."""
     return Signed(path.encode() + sent[:-MAC_BYTES], sent[-MAC_BYTES:])
 
 
 def decode_request(body: bytes) -> Request:
-    """The fields of a request. Its MAC is not checked here."""
+    """Decode the fields of a request without checking its MAC."""
     parent, clock, now_ms, version = _unpack(_REQUEST, body[:-MAC_BYTES], "the request")
     return Request(
         parent.hex() if any(parent) else None, clock, now_ms, version, body[_REQUEST.size : -MAC_BYTES]
@@ -105,7 +109,7 @@ def decode_request(body: bytes) -> Request:
 
 
 def decode_batch(rest: bytes) -> Batch:
-    """The records of an `events` request, with their CRCs checked."""
+    """Decode the records of an `events` request, and check their CRCs."""
     first, count, previous_crc = _unpack(_BATCH, rest, "the batch")
     if first < 1 or first + count - 1 > LAST_SEQ:
         raise InvalidRequest(f"records are numbered from 1 to {LAST_SEQ}")
@@ -126,7 +130,7 @@ def decode_batch(rest: bytes) -> Batch:
 
 
 def decode_payload(payload: bytes) -> Payload:
-    """The event in a record. Its data is not checked here."""
+    """Decode the event in a record without validating the event's data."""
     data_format, quality, clock, time_ms, type_bytes, stream_bytes = _unpack(_PAYLOAD, payload, "the record")
     if data_format not in {JSON_FORMAT, CBOR_FORMAT} or quality >= len(QUALITIES):
         raise InvalidRequest(f"the format {data_format} or the time quality {quality} is unknown")
@@ -146,13 +150,13 @@ def decode_file_request(rest: bytes) -> tuple[int, int, str]:
 
 
 def encode_response(key: bytes, request_mac: bytes, hwm: int, crc: int, time_ms: int, extra: bytes) -> bytes:
-    """A signed response, which is valid for this one request only."""
+    """Encode a signed response. Its MAC covers `request_mac`, so the response is valid for that request only."""
     response = _RESPONSE.pack(hwm, crc, time_ms) + extra
     return response + mac(key, b"ack", request_mac, response)
 
 
 def decode_probe(message: bytes) -> str:
-    """The name of the device in a discovery probe without its MAC."""
+    """Return the device name from a discovery probe. `message` is the probe with the MAC removed."""
     if _unpack(_PROBE, message, "the probe") != (b"EVQ1",):
         raise InvalidRequest("this is not a probe")
     return _text(message[_PROBE.size :], "the name")

@@ -17,7 +17,7 @@ from shoal.peers.addresses import ADDRESSES_MAX
 
 MAGIC: Final = b"SHB1"
 DATAGRAM_BYTES_MAX: Final = 1200
-"""Fits into one packet on any LAN, IP and UDP headers included."""
+"""A datagram of this size fits into one packet on any LAN, including the IP and UDP headers."""
 NODES_MAX: Final = 256
 
 _MAC_BYTES: Final = 32
@@ -25,7 +25,7 @@ TEXT_MAX: Final = 128
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True):
-    """One node's announcement. Peers reach it at `addresses` (`HOST:PORT`). New fields go at the end."""
+    """One node's announcement. Peers reach the node at `addresses` (`HOST:PORT`). Add new fields only at the end."""
 
     cluster_id: str
     node_id: str
@@ -58,7 +58,7 @@ def encode(beacon: Beacon, secret: bytes) -> bytes:
 
 
 def decode(datagram: bytes, secret: bytes) -> Beacon | None:
-    """Decode a beacon. Returns None if it was not made with the secret or is too large."""
+    """Decode a beacon. Return None if the datagram is too large, is invalid or was not signed with `secret`."""
     body = datagram[len(MAGIC) + _MAC_BYTES :]
     if len(datagram) > DATAGRAM_BYTES_MAX or not body or not datagram.startswith(MAGIC):
         return None
@@ -89,9 +89,9 @@ def _sane(beacon: Beacon) -> bool:
 class DiscoveredPeers:
     """The nodes from which beacons were received recently.
 
-    A beacon counts only if its (boot counter, sequence) exceeds the highest seen from its node, so replaying
-    a datagram has no effect. That value is kept after the peer expires, until `NODES_MAX` nodes are known and
-    space is needed. While that many are alive, further nodes are ignored, which bounds memory.
+    A beacon is accepted only if its (boot counter, sequence) pair exceeds the highest pair seen from its node, so
+    replaying a datagram has no effect. The highest pair is kept after the peer expires, and is evicted only when the
+    table is full. While `NODES_MAX` peers are alive, further nodes are ignored, which bounds memory.
     """
 
     def __init__(self, own_node_id: str, expire_ms: int) -> None:
@@ -101,7 +101,7 @@ class DiscoveredPeers:
         self._least_boots: dict[str, int] = {}
 
     def expect_boots(self, boots: dict[str, int]) -> None:
-        """Ignore beacons with lower boot counters than these, which this node saw before it restarted."""
+        """Set the lowest acceptable boot counter of each node id, as saved before this node restarted."""
         self._least_boots = dict(boots)
 
     def boot_of(self, node_id: str) -> int:
@@ -110,7 +110,7 @@ class DiscoveredPeers:
         return max(0 if seen is None else seen[0].boot_counter, self._least_boots.get(node_id, 0))
 
     def receive(self, beacon: Beacon, now_ms: int) -> Peer | None:
-        """Record a beacon. Returns its peer if that is new, has returned or has changed."""
+        """Record a beacon. Return the peer if it is new, had expired or has changed, and None otherwise."""
         before = self._seen.get(beacon.node_id)
         if beacon.boot_counter < self._least_boots.get(beacon.node_id, 0):
             return None

@@ -34,7 +34,7 @@ _log: Final = logging.getLogger("shoal.discovery")
 
 
 class Method(Protocol):
-    """A discovery method. It runs once per interval and returns a description of the problem, if there is one."""
+    """A discovery method. `turn` runs once per interval and returns an error message, or "" on success."""
 
     name: str
 
@@ -48,7 +48,7 @@ def read_secret(config: DiscoveryConfig) -> bytes:
     if config.secret_file is None:
         return (config.secret or "").encode()
     try:
-        # Not decoded: a secret may also be random bytes.
+        # The bytes are not decoded as text, because a secret may be binary.
         secret = without_mark(config.secret_file.read_bytes()).strip()
     except OSError as error:
         raise ConfigError(
@@ -63,10 +63,10 @@ def read_secret(config: DiscoveryConfig) -> bytes:
 
 
 class Discovery:
-    """Announces `own` every `interval_ms` during `run` and records other nodes. Without `own` it only listens.
+    """Announces this node and records other nodes while `run` is active.
 
-    This class increments `own.sequence`. `on_peer` is called for each peer that is new, has returned or has
-    changed.
+    The beacon `own` is sent every `interval_ms`, each time with an incremented `sequence`. If `own` is None, the node
+    only listens. `on_peer` is called for each peer that is new, has reappeared or has changed.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class Discovery:
         self._problems: dict[str, str] = {}
 
     def peers(self) -> list[Peer]:
-        """The recently discovered nodes by node id. A node's signed announcement overrides its unsigned one."""
+        """Return the recently discovered nodes, sorted by id. A node's signed beacon overrides its mDNS record."""
         heard = {peer.node_id: peer for peer in self.mdns.peers()}
         heard |= {peer.node_id: peer for peer in self._peers.alive(self._clock.monotonic_ms())}
         return [heard[node_id] for node_id in sorted(heard)]
@@ -114,10 +114,11 @@ class Discovery:
         return [peer for peer in self.peers() if self._is_foreign(peer)]
 
     def addresses(self) -> list[str]:
-        """The addresses to try: seeds, announcements not from other clusters, DNS results and members' last addresses.
+        """Return the addresses at which to look for members.
 
-        If another node uses this node's name, TLS will identify it. Usually it runs from a clone of this
-        card.
+        These are the seeds, the announced addresses (except those of other clusters), the DNS results, and the members'
+        last known addresses. Addresses announced under this node's own id are included, so that the TLS handshake can
+        identify the duplicate node, which usually runs from a clone of this node's card.
         """
         heard = [each for peer in self.peers() if not self._is_foreign(peer) for each in peer.addresses]
         known = [address for peer in self._known.all() for address in peer.addresses]
@@ -192,7 +193,7 @@ class Discovery:
         return encode(self._own, self._secret)
 
     async def _repeat(self, method: Method) -> None:
-        """Run one method repeatedly, independently of the others."""
+        """Run one discovery method once per interval, independently of the other methods."""
         try:
             while True:
                 try:

@@ -16,7 +16,7 @@ Resolve = Callable[[str, int], Awaitable[list[tuple[Any, ...]]]]
 
 
 async def resolve_by_loop(host: str, port: int) -> list[tuple[Any, ...]]:
-    """The system's resolver, on a thread. Raises OSError."""
+    """Resolve `host` with the system's resolver, on a worker thread. Raises OSError."""
     loop = asyncio.get_running_loop()
     return list(await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))
 

@@ -30,7 +30,10 @@ _log: Final = logging.getLogger("shoal.discovery")
 
 
 class Mdns:
-    """Announces `own`, or only listens if that is None. `on_peer` is called for each new or changed peer."""
+    """Announces the beacon that `own` returns, or only listens if `own` returns None.
+
+    `on_peer` is called for each new or changed peer.
+    """
 
     name = "mdns"
 
@@ -58,7 +61,10 @@ class Mdns:
         return sorted(self._found.values(), key=lambda peer: peer.node_id)
 
     async def turn(self) -> str:
-        """Open mDNS, or reopen it if the networks changed, and announce this node's changes. Returns any problem."""
+        """Open the mDNS sockets if needed, and update this node's announcement. Return an error message or "".
+
+        The sockets are reopened when the machine's network addresses change.
+        """
         hosts = await asyncio.to_thread(self.hosts)
         if hosts != self._opened:
             await self.close()
@@ -141,7 +147,10 @@ class Mdns:
 
 
 def service_info(own: Beacon, hosts: list[str]) -> AsyncServiceInfo:
-    """The records that announce this node. Its instance name is a hash: a node id may be longer than a label."""
+    """Return the records that announce this node.
+
+    The instance name is a hash of the node id, because the id may be too long for a DNS label.
+    """
     from zeroconf.asyncio import AsyncServiceInfo
 
     label = hashlib.sha256(own.node_id.encode()).hexdigest()[:32]

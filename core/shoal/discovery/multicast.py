@@ -1,8 +1,8 @@
-"""The UDP socket for beacons, which listens on every network interface and sends one datagram on each per round.
+"""The UDP socket for beacons. It listens on all network interfaces and sends one datagram per interface per round.
 
-The kernel lets a socket join a group on only about twenty interfaces (igmp_max_memberships), but delivers to
-it the traffic that any socket on the machine has joined. As many extra sockets as needed therefore hold the
-memberships.
+The kernel lets a socket join a multicast group on only about twenty interfaces (igmp_max_memberships). However, a
+socket also receives the traffic of groups that other sockets on the machine have joined. Extra sockets are therefore
+opened as needed, only to hold the additional memberships.
 """
 
 from __future__ import annotations
@@ -23,7 +23,11 @@ _log = logging.getLogger("shoal.discovery")
 
 
 class Multicast:
-    """Sends the datagrams from `next_beacon`, if any, and calls `on_datagram` with each received one and its source."""
+    """Sends and receives beacons by UDP multicast.
+
+    `next_beacon` returns the datagram to send, or None. `on_datagram` is called with each received datagram and its
+    source host.
+    """
 
     name = "multicast"
 
@@ -45,7 +49,7 @@ class Multicast:
         self._not_joined = ""
 
     async def turn(self) -> str:
-        """Open the socket if necessary and send one beacon on every network. Returns any problem."""
+        """Open the socket if necessary and send one beacon on every network. Return an error message or ""."""
         try:
             opened = self._socket or await self._open()
         except OSError as error:
@@ -55,7 +59,7 @@ class Multicast:
     async def _open(self) -> socket.socket:
         opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
-            # Several nodes on one host listen to one port; a group's datagrams go to all of them.
+            # Several nodes on one host can share the port, and each of them receives every multicast datagram.
             opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 1)
             opened.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_LOOP, 1)
@@ -72,7 +76,10 @@ class Multicast:
         return opened
 
     def _send(self, opened: socket.socket, datagram: bytes | None) -> str:
-        """Listen on each interface and send the beacon there, if there is one. Returns the problem if all fail."""
+        """Join the group on each interface and send `datagram` there, unless it is None.
+
+        Return an error message if all interfaces fail, and "" otherwise.
+        """
         group = (self._config.multicast_addr, self._config.port)
         errors, sent, not_joined = [], False, []
         interfaces = list(self.interfaces())
@@ -125,11 +132,12 @@ class Multicast:
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:
-                with suppress(OSError):  # the kernel dropped the membership with the interface
+                # The kernel has already dropped the membership if the interface was removed.
+                with suppress(OSError):
                     joined.setsockopt(socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP, self._request(index))
 
     def _warn_not_joined(self, names: Sequence[str]) -> None:
-        """Report once on which interfaces beacons cannot be received."""
+        """Warn about the interfaces on which beacons cannot be received, unless the list is unchanged."""
         text = ", ".join(names)
         if text and text != self._not_joined:
             _log.warning(
@@ -149,7 +157,7 @@ class Multicast:
 
 
 class _Listener(asyncio.DatagramProtocol):
-    """Forwards incoming datagrams. Errors of single UDP datagrams are ignored."""
+    """Passes incoming datagrams to `on_datagram`. Errors that affect a single datagram are ignored."""
 
     def __init__(self, on_datagram: Callable[[bytes, str], None]) -> None:
         self._on_datagram = on_datagram

@@ -1,8 +1,8 @@
 """The client side of enrolment, in which a node with a join token obtains its certificate.
 
-The node does not verify the TLS certificate. Instead, the server presents the authority's signature of the
-TLS key of this connection, and the token contains that authority's fingerprint. A member of the cluster that
-lacks the authority's key therefore cannot act as a man in the middle.
+The node does not verify the server's TLS certificate. Instead, the server proves that the certificate authority has
+signed the TLS key used on this connection. The node recognises the authority by the fingerprint in the token. A member
+of the cluster that lacks the authority's key therefore cannot act as a man in the middle.
 """
 
 from __future__ import annotations
@@ -83,10 +83,11 @@ async def enrol(
 ) -> Subject:
     """Get this node's certificate from the first of `addresses` that issues one, and store it in `directory`.
 
-    Without `node_id`, the node is named after its key. With `renew`, a node that has a certificate gets one
-    for a new key. Retrying after any failure is safe: the key stays the same, so the token remains valid.
-    Raises ConfigError if the token is malformed or the directory already has a certificate, EnrolmentRefused
-    if the cluster refuses, Unreachable if no authenticated node of the cluster responds, and OSError.
+    Without `node_id`, the node id is derived from the node's key. With `renew`, an existing certificate is replaced by
+    a certificate for a new key. Retrying after any failure is safe: the key stays the same, so the token remains valid.
+
+    Raises ConfigError if the token is malformed or the directory already has a certificate, EnrolmentRefused if the
+    cluster refuses, Unreachable if no authenticated node of the cluster responds, and OSError.
     """
     text = read_token(token)
     request = await asyncio.to_thread(_request, directory, node_id, renew=renew)
@@ -168,7 +169,7 @@ def _request(directory: Path, node_id: str | None, *, renew: bool) -> _Request:
 
 
 def _hosts(node_id: str) -> tuple[str, ...]:
-    """The names and addresses of this machine, for clients that call it over HTTPS."""
+    """Return this machine's host names and addresses, which the certificate must list for HTTPS clients."""
     name = socket.gethostname()
     named = own_hosts(name) if is_host_name(name) else ()
     return (*own_hosts(node_id), *named, *interface_addresses()[:ADDRESSES_MAX])
@@ -181,7 +182,10 @@ def _named(certificate: Path) -> str | None:
 
 
 async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes, bytes]:
-    """Return the authorities and the certificate from one server. Raises EnrolmentRefused, OSError, ValueError."""
+    """Enrol with one server, and return the authorities' certificates and this node's certificate.
+
+    Raises EnrolmentRefused, OSError, ValueError.
+    """
     host, port = split_address(address)
     reader, writer = await asyncio.open_connection(host, port, ssl=joining_context(), server_hostname="")
     try:
@@ -212,7 +216,7 @@ def _check_offer(offer: Offer, pinned: bytes, tls_certificate: bytes) -> None:
 
 
 def _check_given(certificate: bytes, ca_pem: bytes, request: _Request) -> None:
-    """Raises CertificateError for a certificate that is not the one asked for."""
+    """Raise CertificateError if the issued certificate does not match `request` or was not signed by the authority."""
     check_issued(certificate, ca_pem)
     if subject_of(certificate) != Subject(cluster_of(ca_pem), request.node_id, request.key_hash):
         raise CertificateError("the server issued a certificate for another node or key")

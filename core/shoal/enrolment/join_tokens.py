@@ -1,15 +1,15 @@
 """One-time tokens with which a node requests its certificate.
 
-A token has two parts. The authority's fingerprint lets the node authenticate the cluster before it sends
-anything, and a secret lets the cluster authenticate the node. Only the secret's SHA-256 is stored, in
-`join-tokens.json` next to the signing key. The secret has 128 random bits, so it cannot be guessed.
+A token has two parts. The authority's fingerprint lets the node authenticate the cluster before it sends anything, and
+a secret lets the cluster authenticate the node. Only the secret's SHA-256 is stored, in `join-tokens.json` next to the
+signing key. The secret has 128 random bits, so it cannot be guessed.
 
-Boards have no reliable clock, so a token's lifetime is measured in the signer's running time. Each minute is
-deducted in advance, so that a restart never extends it. If the wall clock is known to be right, it applies
-too, and the earlier expiry wins.
+Boards have no reliable clock, so a token's lifetime is measured in the signer's running time. Each minute is deducted
+in advance, so that a restart never extends the lifetime. If the wall clock is known to be right, the token also expires
+by wall-clock time, whichever comes first.
 
-A token is valid for one key of one node. That node may retry after a lost response, but no other node can
-use it.
+A token is valid for one key of one node. That node may retry after a lost response, but no other node can use the
+token.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ _FORMAT: Final = 1
 
 
 class JoinToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A stored token. `node_id` restricts it to one node unless empty, and the `used_` fields record who used it."""
+    """A stored token.
+
+    A non-empty `node_id` restricts the token to that node. The `used_` fields record which node and key redeemed it.
+    """
 
     id: str
     sha256: str
@@ -55,7 +58,7 @@ class JoinToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     used_key_hash: str = ""
 
     def lives(self, wall_us: int | None) -> bool:
-        """Whether the token has not expired. `wall_us` is the current time, or None if that is unknown."""
+        """Return whether the token is still valid. `wall_us` is the current time, or None if the time is unknown."""
         return self.left_s > 0 and (
             wall_us is None or wall_us < self.created_us + self.lifetime_s * 1_000_000
         )
@@ -103,7 +106,7 @@ def read_token(text: str) -> TokenText:
 
 
 class JoinTokens:
-    """`join-tokens.json` of a directory. Every call blocks, and raises ConfigError for a file that cannot be used."""
+    """The file `join-tokens.json` in a directory. Every call blocks, and raises ConfigError if the file is unusable."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / TOKENS_FILE
@@ -128,9 +131,9 @@ class JoinTokens:
         created_us: int,
         random_bytes: Callable[[int], bytes] = secrets.token_bytes,
     ) -> tuple[bytes, JoinToken]:
-        """Create a token.
+        """Create a token, and return its secret and its stored record. The secret itself is not stored.
 
-        Returns its secret, which is not stored, and its record. Raises ConfigError if too many exist.
+        Raises ConfigError if too many tokens exist.
         """
         secret = random_bytes(SECRET_BYTES)
         digest = _digest(secret)
@@ -164,7 +167,10 @@ class JoinTokens:
             ]
 
     def find(self, secret: bytes, wall_us: int | None) -> JoinToken:
-        """Find the token with this secret, comparing all in full to prevent timing attacks. Raises EnrolmentRefused."""
+        """Return the unexpired token with this secret. Raises EnrolmentRefused.
+
+        Every token is compared in constant time, to prevent timing attacks.
+        """
         digest, found = _digest(secret), None
         for token in self.tokens():
             if hmac.compare_digest(token.sha256, digest) and token.lives(wall_us):
@@ -188,7 +194,7 @@ class JoinTokens:
 
     @contextmanager
     def _changing(self) -> Iterator[list[JoinToken]]:
-        """Yield the tokens under a lock between processes, and write any changes unless an exception is raised."""
+        """Yield the tokens under an inter-process lock, and save any changes unless the block raises an exception."""
         try:
             with locked(self.path.parent):
                 before = self.tokens()

@@ -24,14 +24,14 @@ MESSAGE_BYTES_MAX: Final = 16 * 1024
 TURN_S: Final = 10.0
 """The timeout for the whole exchange."""
 NOT_NOW: Final = "unavailable"
-"""The reason of a denial that may be retried."""
+"""The `Denied.reason` which tells the applicant that it may retry."""
 _READ_BYTES: Final = 4096
 
 T = TypeVar("T")
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
-    """The signer's opening message. `voucher` is the signing authority's signature of `offered`."""
+    """The signer's opening message. `voucher` is the authority's signature of the bytes that `offered()` returns."""
 
     version: int
     ca_pem: bytes
@@ -60,7 +60,10 @@ class Denied(msgspec.Struct, frozen=True, array_like=True, tag="denied"):
 
 
 def offered(tls_key_hash: bytes, ca_pem: bytes) -> bytes:
-    """The statement that an authority signs: which TLS key's holder may sign for it, and which roots to trust."""
+    """Return the statement that the authority signs for an `Offer`.
+
+    It says that the holder of this TLS key may enrol nodes, and that `ca_pem` contains the roots to trust.
+    """
     return b"enrols" + tls_key_hash + hashlib.sha256(ca_pem).digest()
 
 

@@ -1,4 +1,4 @@
-"""The server side of enrolment, which runs on a node or an operator's machine that has the authority's key."""
+"""The server side of enrolment. It runs wherever the authority's key is: on a node or an operator's machine."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from shoal.security.authority import CA_KEY_FILE, Authorities, load_authority
 from shoal.security.certificates import CertificateError, request_key_hash, sign, vouch
 
 AGE_S: Final = 60
-"""How much time is deducted from the tokens' lifetime in one step."""
+"""The interval at which the tokens' remaining lifetime is reduced, and the amount deducted each time."""
 AT_ONCE_MAX: Final = 8
 AT_ONCE_PER_HOST_MAX: Final = 2
 FAILED_PER_HOST_MAX: Final = 5
@@ -47,11 +47,14 @@ def can_enrol(directory: Path) -> bool:
 
 
 class Enroller:
-    """Serves nodes that have a join token. `protocol` creates a connection's handler (see PeerTransport's `enrol`).
+    """Issues certificates to nodes that present a join token.
 
-    `key_hash` identifies the TLS key that the port currently presents. `taken` says whether a node id belongs
-    to a member with a different key. Use it only on the event loop's thread, and call `close` when done. The
-    files are read again for each node.
+    `protocol` creates the handler for a connection (see PeerTransport's `enrol`). `key_hash` returns the hash of the
+    TLS key that the port currently presents. `taken` returns whether a node id belongs to a member with a different
+    key.
+
+    Use an Enroller only on the event loop's thread, and call `close` when done. The authority and token files are
+    reread for each applicant.
     """
 
     def __init__(
@@ -101,7 +104,7 @@ class Enroller:
             writer.transport.abort()
             return
         self._in_flight[host] += 1
-        self._failed[host] += 1  # counted as a failure until it succeeds
+        self._failed[host] += 1  # count the attempt as a failure until it succeeds
         try:
             async with asyncio.timeout(self._timeout_s):
                 if await self._respond(reader, writer, host):
@@ -154,7 +157,10 @@ class Enroller:
         return Offer(ENROLMENT_VERSION, authorities.ca_pem, voucher)
 
     async def _enrol(self, authorities: Authorities, join: Join) -> tuple[JoinToken, bytes]:
-        """Check the token before anything else in the request. Raises EnrolmentRefused, ConfigError."""
+        """Issue a certificate, checking the token before the rest of the request.
+
+        Raises EnrolmentRefused, ConfigError.
+        """
         wall_us = self._wall_us()
         token = await asyncio.to_thread(self._tokens.find, join.secret, wall_us)
         try:
@@ -170,7 +176,10 @@ class Enroller:
     def _sign(
         self, authorities: Authorities, join: Join, key_hash: bytes, wall_us: int | None
     ) -> tuple[JoinToken, bytes]:
-        """Sign first, since that may fail. Return the certificate only once the token is durably marked as used."""
+        """Sign the certificate, then durably mark the token as used, and return both.
+
+        Signing comes first so that a failure to sign does not consume the token.
+        """
         certificate = sign(authorities.signing, join.request, authorities.cluster_id, join.node_id)
         return self._tokens.redeem(join.secret, join.node_id, key_hash, wall_us), certificate
 

@@ -18,7 +18,7 @@ from shoal.firmware.layout import Block
 T = TypeVar("T")
 
 FIRST_BOOT: Final = b"shoal: the data partition of this card has not been formatted yet\n"
-"""The marker at the start of a new image's block `first-boot`. Without it, a board never formats anything."""
+"""The marker at the start of the `first-boot` block of a new image. A board formats nothing without this marker."""
 
 _MAGIC: Final = b"SHOALBLK"
 _HEADER: Final = struct.Struct("<8sII")
@@ -28,7 +28,7 @@ class Card(Protocol):
     """A memory card, or an image of one. Calls block, and raise OSError."""
 
     def read(self, offset: int, size: int) -> bytes:
-        """The bytes at `offset`; fewer than `size` at the end of the card."""
+        """Return `size` bytes at `offset`, or fewer at the end of the card."""
 
     def write(self, offset: int, content: bytes) -> None:
         """Write durably."""
@@ -59,7 +59,7 @@ class CardFile:
 
 
 def encode_record(value: msgspec.Struct, block: Block) -> bytes:
-    """The whole content of a block that holds `value`. Raises ValueError if it does not fit."""
+    """Encode `value` as a record, padded to the size of `block`. Raises ValueError if the record does not fit."""
     text = msgspec.json.encode(value)
     record = _HEADER.pack(_MAGIC, len(text), zlib.crc32(text)) + text
     if len(record) > block.size:
@@ -68,7 +68,7 @@ def encode_record(value: msgspec.Struct, block: Block) -> bytes:
 
 
 def read_record(card: Card, block: Block, shape: type[T]) -> T | None:
-    """The record in a block, or None if there is none. Raises ValueError if it is damaged, and OSError."""
+    """Return the record in a block, or None if there is none. Raises ValueError for a damaged record, and OSError."""
     content = card.read(block.offset, block.size)
     if len(content) < _HEADER.size or not content.startswith(_MAGIC):
         return None

@@ -17,10 +17,13 @@ SIGNATURE_BYTES: Final = 65536
 LENGTH_BYTES: Final = 8
 SLOT_CLASSES: Final = ("boot", "rootfs")
 LEVEL_PREFIX: Final = "feature-level-"
-"""The level is in the field `build`, because RAUC 1.8 leaves `meta` sections out of the signed manifest."""
+"""Precedes the feature level in the manifest's `build` field.
 
-# The path to the manifest in a CMS signature (RFC 5652). Each entry has the DER tags at one level of nesting, and
-# its last tag is the element to descend into.
+A `meta` section cannot be used for the level, because RAUC 1.8 leaves those sections out of the signed manifest.
+"""
+
+# The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
+# level of nesting. The parser descends into the last of those elements.
 _PATH_TO_MANIFEST: Final = (b"\x30", b"\x06\xa0", b"\x30", b"\x02\x31\x30", b"\x06\xa0", b"\x04")
 _NAME: Final = "([ -~]{1,128})"
 _NUMBER: Final = "([0-9]{1,12})"
@@ -36,7 +39,10 @@ class SlotImage(NamedTuple):
 
 
 class Bundle(NamedTuple):
-    """The manifest of a bundle. `feature_level` is the highest level whose data its version reads."""
+    """The manifest of a bundle.
+
+    `feature_level` is the highest data feature level that the bundled firmware can read.
+    """
 
     compatible: str
     version: str
@@ -60,7 +66,7 @@ def read_bundle(path: Path) -> Bundle:
 
 
 def check_payload(path: Path, bundle: Bundle) -> None:
-    """Raises ValueError if the payload or the hash tree does not match the manifest, and OSError."""
+    """Raise ValueError if the payload or the hash tree does not match the manifest. May also raise OSError."""
     with path.open("rb") as file:
         tree, root_hash = hash_tree(file, bundle.payload_bytes, bundle.salt)
         if (root_hash, len(tree), tree) != (bundle.root_hash, bundle.tree_bytes, file.read(len(tree))):
@@ -68,7 +74,10 @@ def check_payload(path: Path, bundle: Bundle) -> None:
 
 
 def hash_tree(file: BinaryIO, size: int, salt: bytes) -> tuple[bytes, bytes]:
-    """The dm-verity hash tree of the next `size` bytes, and its root hash. The tree is 127 times smaller."""
+    """Return the dm-verity hash tree and root hash of the next `size` bytes.
+
+    The tree takes about `size` / 127 bytes.
+    """
     tree = b""
     hashes = [hashlib.sha256(salt + file.read(BLOCK_BYTES)).digest() for _ in range(0, size, BLOCK_BYTES)]
     while len(hashes) > 1:
@@ -90,7 +99,7 @@ def _signed_content(signature: bytes) -> str:
 
 
 def _split_element(der: bytes, tag: int) -> tuple[bytes, bytes]:
-    """The content of the first element, and what follows that element."""
+    """Return the content of the first DER element, and the bytes after that element."""
     start, length = 2, int.from_bytes(der[1:2])
     if length & 0x80:
         start += length & 0x7F

@@ -1,7 +1,7 @@
 """Rebuilds a signed bundle from a delta and its base: the running boot image, followed by the running root image.
 
-A delta is a header, the end of the bundle from its signature on, and a zstd patch for each segment of the payload. Each
-patch refers to one window of the base, so the memory that is needed does not grow with the images.
+A delta consists of a header, the bundle's tail (the signature and everything after it), and a zstd patch for each
+segment of the payload. Each patch refers to one window of the base, so memory use does not grow with the images.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _MISMATCH: Final = "it was made for another build than the one that is running, 
 
 
 class Header(NamedTuple):
-    """Describes the bundle that a delta produces, and the sizes of the two images of its base."""
+    """Describes the bundle that a delta produces, and gives the sizes of the base's boot and root images."""
 
     sha256: bytes
     salt: bytes
@@ -54,9 +54,10 @@ def delta_target(path: Path) -> tuple[str, int]:
 
 
 def apply_delta(delta: Path, boot: Path, root: Path, output: Path) -> None:
-    """Write the bundle, given the partitions of the running slot. Raises ValueError, OSError.
+    """Rebuild the bundle at `output` from `delta` and the running slot's partitions. Raises ValueError, OSError.
 
-    No more is written than the size that `delta_target` gives, and `output` appears only if it has that SHA-256.
+    At most the size that `delta_target` reports is written. `output` is created only if the result has the SHA-256 that
+    `delta_target` reports.
     """
     with delta.open("rb") as source, TemporaryDirectory(dir=output.parent) as temporary:
         header, unfinished = _read_header(source), Path(temporary, "bundle")
@@ -102,7 +103,7 @@ def _window(header: Header, boot: Path, root: Path, offset: int) -> Iterator[byt
 
 
 def _apply_patch(patch: Iterator[bytes], window: Iterator[bytes], size: int, output: BinaryIO) -> None:
-    # zstd needs regular files. These are in memory, which spares the card.
+    # zstd needs regular files. Creating them in memory avoids wear on the card.
     with (
         os.fdopen(os.memfd_create("patch"), "w+b") as patch_file,
         os.fdopen(os.memfd_create("window"), "w+b") as window_file,

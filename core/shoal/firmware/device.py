@@ -41,7 +41,7 @@ class LogQuery(msgspec.Struct, frozen=True):
 
 
 class RestartQuery(msgspec.Struct, frozen=True):
-    """Stops the board's services and restarts it."""
+    """Stops the board's services and restarts the board."""
 
     boot_id: (
         Annotated[
@@ -67,22 +67,25 @@ class LogText(msgspec.Struct, frozen=True):
 
 
 class Upload(msgspec.Struct, frozen=True):
-    """The next chunk has to begin at `received_bytes`. A `complete` file is durable, and has the right SHA-256."""
+    """The progress of an upload. The next chunk must begin at `received_bytes`.
+
+    `complete` is true once the file is stored durably and has the right SHA-256.
+    """
 
     received_bytes: int
     complete: bool
 
 
 class Install(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Names the complete upload to install."""
+    """Identifies the completed upload to install."""
 
     sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)]
 
 
 class InstallBundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Names the uploaded bundle to install. `force` installs a banned one.
+    """Identifies the uploaded bundle to install. `force` installs the bundle even if the board has banned it.
 
-    Without `reboot`, the new version is tried at the next `POST /v1/device/reboot`.
+    If `reboot` is false, the new version is tried at the next `POST /v1/device/reboot`.
     """
 
     sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)]

@@ -1,7 +1,7 @@
 """The U-Boot environment format: a CRC-32, then `name=value` entries that each end with a zero byte.
 
 The boot script reads two variables. `BOOT_ORDER` lists the slots that are known to work, the preferred one first.
-`BOOT_TRY` names a slot to start once; the script removes it before it starts that slot.
+`BOOT_TRY` names a slot to boot once; the script removes this variable before it boots that slot.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def encode_environment(variables: Mapping[str, str], size: int) -> bytes:
 
 
 def decode_environment(block: bytes) -> dict[str, str] | None:
-    """The variables in a block, or None if it is damaged."""
+    """Return the variables in a block, or None if the block is damaged."""
     content = block[_CHECKSUM_BYTES:]
     if not content or zlib.crc32(content) != int.from_bytes(block[:_CHECKSUM_BYTES], "little"):
         return None

@@ -1,4 +1,4 @@
-"""Where the blocks and partitions of a card are. The table itself is `nerves-like-image/layout.toml`."""
+"""The locations of a card's blocks and partitions, as defined in `nerves-like-image/layout.toml`."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Partition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def device(self) -> str:
-        """The partition's name on a board. It always refers to the card that the board started from."""
+        """The partition's device path on a board. The path always refers to the card that the board booted from."""
         return f"/dev/rootdisk{self.number}"
 
 

@@ -40,7 +40,7 @@ class Wifi(msgspec.Struct, frozen=True):
 
 
 class StaticAddress(msgspec.Struct, frozen=True):
-    """An address such as 192.168.1.7/24, which an interface gets instead of asking a DHCP server."""
+    """A static address, such as 192.168.1.7/24, that an interface uses instead of DHCP."""
 
     interface: ConfigToken
     address: ConfigToken
@@ -49,10 +49,10 @@ class StaticAddress(msgspec.Struct, frozen=True):
 
 
 class Provisioning(msgspec.Struct, frozen=True):
-    """The block `provisioning`, which stays on the card.
+    """The content of the `provisioning` block, which stays on the card permanently.
 
-    `shoald` has settings of the store under their dotted names, such as `mode`, `seeds` or `http.tls`. The board adds
-    its name, its paths and the address to listen on. `watchdog_s` is how long the store may hang before a reset.
+    `shoald` maps dotted setting names, such as `mode`, `seeds` or `http.tls`, to their values. The board adds the node
+    id, the paths and the listen address. `watchdog_s` is how long the store may hang before the board is reset.
     """
 
     node_id: HostName
@@ -67,7 +67,7 @@ class Provisioning(msgspec.Struct, frozen=True):
 
 
 class Credentials(msgspec.Struct, frozen=True):
-    """The block `credentials`. The board moves its content to the data partition, and then erases it.
+    """The content of the `credentials` block. The board copies it to the data partition, then erases the block.
 
     If the block were kept, a revoked token or a replaced key would come back at the next start.
     """
@@ -79,7 +79,7 @@ class Credentials(msgspec.Struct, frozen=True):
 def store_settings(
     provisioning: Provisioning, data_dir: Path, keys_dir: Path, key_files: Collection[str]
 ) -> dict[str, Any]:
-    """All settings of `shoald` by their dotted names, on a board that has `key_files` in `keys_dir`."""
+    """Return all `shoald` settings by their dotted names. `key_files` names the files that exist in `keys_dir`."""
     paths = {"https-cert.pem": "http.tls_cert", "https-key.pem": "http.tls_key"}
     settings: dict[str, Any] = {"listen": "0.0.0.0:4589"}
     if provisioning.shoald.get("mode") == "cluster":

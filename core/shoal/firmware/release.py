@@ -12,8 +12,9 @@ Selector = Literal["u-boot", "tryboot"]
 class Release(msgspec.Struct, frozen=True):
     """A version of the firmware for one kind of board.
 
-    `built_s` is the time of its sources, in seconds since 1970; a board's clock never starts before it. `selector` is
-    what chooses the slot to boot. `feature_level` is the highest feature level whose data this version can read.
+    `built_s` is the Unix timestamp of the firmware's sources; at boot, a board's clock is never earlier than this.
+    `selector` is the mechanism that chooses the slot to boot. `feature_level` is the highest feature level whose data
+    this version can read.
     """
 
     board: str
@@ -38,7 +39,7 @@ class Extent(msgspec.Struct, frozen=True):
 
 
 class ImageManifest(msgspec.Struct, frozen=True):
-    """The block `manifest`. Partition content outside `extents` is never read, so it need not be written."""
+    """The content of the `manifest` block. Partition data outside `extents` is never read and need not be written."""
 
     release: Release
     size: int

@@ -41,8 +41,8 @@ class ServiceStatus(msgspec.Struct, frozen=True):
 class SystemStatus(msgspec.Struct, frozen=True):
     """The state of a board's operating system.
 
-    `problems` says what is wrong and what to do about it. With `repair`, the board has stopped resetting itself and
-    waits for an operator. `store_ready` is true while the store runs and its heartbeat is fresh.
+    `problems` says what is wrong and how to fix it. If `repair` is true, the board has stopped resetting itself and
+    waits for an operator. `store_ready` is true while the store is running and has sent a recent heartbeat.
     """
 
     name: str

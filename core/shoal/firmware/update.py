@@ -21,9 +21,10 @@ class Firmware(msgspec.Struct, frozen=True):
 
 
 class UpdateFailure(msgspec.Struct, frozen=True):
-    """Why a version is not running. `number` counts the failures of the board.
+    """The record of a failed update. `number` is its sequence number among the board's failed updates.
 
-    With `booted`, the board tried the version and fell back. With `banned`, its bundle is refused unless it is forced.
+    If `booted` is true, the board tried the version and fell back to the previous one. If `banned` is true, the board
+    refuses to install the same bundle again unless forced.
     """
 
     number: int
@@ -35,11 +36,12 @@ class UpdateFailure(msgspec.Struct, frozen=True):
 
 
 class UpdateStatus(msgspec.Struct, frozen=True):
-    """The state of updates.
+    """The state of a board's firmware updates. The meaning of `pending` depends on `phase`.
 
-    `pending` is the version that is being written (`installing`, up to `percent`), that waits for a restart
-    (`installed`), or that runs and is not confirmed yet (`trying`, for the reason in `waiting_for`). `previous` is the
-    version that a rollback starts. `failures` has the latest failures, oldest first.
+    In `installing`, the pending version is being written, and `percent` shows the progress. In `installed`, it waits
+    for a restart. In `trying`, it is running but not yet confirmed, and `waiting_for` says why.
+
+    `previous` is the version that a rollback would boot. `failures` lists the latest failures, oldest first.
     """
 
     phase: Phase

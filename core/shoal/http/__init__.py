@@ -15,7 +15,7 @@ __all__ = ["Connections", "Service"]
 
 
 def __getattr__(name: str) -> object:
-    """Import `Service` on first use: the board's agent uses this package without loading the routes of the store."""
+    """Import `Service` lazily, so that the board's agent can use this package without loading the store's routes."""
     if name != "Service":
         raise AttributeError(name)
     from shoal.http.service import Service

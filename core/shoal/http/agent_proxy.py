@@ -32,7 +32,7 @@ async def board_problems(socket: Path | None) -> tuple[str, ...]:
 async def request_agent(
     socket: Path, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_s: float
 ) -> web.Response:
-    """Returns a copy of the agent's response. Raises Unavailable."""
+    """Send a request to the agent, and return a copy of its response. Raises Unavailable."""
     connector, timeout = aiohttp.UnixConnector(str(socket)), aiohttp.ClientTimeout(timeout_s)
     try:
         async with (

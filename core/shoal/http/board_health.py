@@ -33,10 +33,10 @@ class Cpu(msgspec.Struct, frozen=True):
 
 
 class Space(msgspec.Struct, frozen=True):
-    """The memory that the node may use, or the disk that holds its data.
+    """The usage of the memory available to the node, or of the disk that holds its data.
 
-    `used_ratio` is `used_bytes / (used_bytes + available_bytes)`, as in `df`: blocks that are reserved for root
-    count as neither. Nodes of earlier releases do not report `used_bytes`.
+    `used_ratio` is `used_bytes / (used_bytes + available_bytes)`, as in `df`. Blocks that are reserved for root count
+    as neither used nor available. Nodes of earlier releases do not report `used_bytes`.
     """
 
     total_bytes: int
@@ -46,7 +46,7 @@ class Space(msgspec.Struct, frozen=True):
     used_bytes: int | None = None
 
     def used_percent(self) -> float:
-        """The used share from 0 to 100, not rounded."""
+        """Return the percentage of space used, without rounding."""
         used = self.total_bytes - self.available_bytes if self.used_bytes is None else self.used_bytes
         return 100 * _used_ratio(used, self.available_bytes)
 
@@ -69,11 +69,11 @@ class Process(msgspec.Struct, frozen=True):
 
 
 class BoardClock(msgspec.Struct, frozen=True):
-    """The source of the board's time: `ntp`, `rtc` (a hardware clock), or `unknown`.
+    """The state of the board's clock. `quality` is the time source: `ntp`, `rtc` (a hardware clock), or `unknown`.
 
-    `disagreement` is set on the leader if the times of new events differ from its clock. `order-ahead`: an earlier
-    event got a time in the future, so `timestamp` of new events is ahead too, while their `clock_time` is right.
-    `clock-not-believed`: the clock is not trusted, so new events get a time that does not come from it.
+    `disagreement` is set on the leader if the timestamps of new events differ from its clock. `order-ahead` means that
+    an earlier event was given a future timestamp. The `timestamp` of new events is then ahead too, but their
+    `clock_time` is right. `clock-not-believed` means that the clock is not trusted and is not used for new events.
     """
 
     quality: Quality = "unknown"

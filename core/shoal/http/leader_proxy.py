@@ -30,10 +30,13 @@ from shoal.http.protocol.routing import request_target
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
-"""How long to wait for the response of a node that has just lost the leadership, perhaps because of this request."""
+"""How long to keep waiting for a response after the leader steps down, which the request itself may have caused."""
 STALLED_AFTER_S: Final = 1.0
 MOST_STALLED: Final = 16
-"""Each forwarded response that its client does not read holds up to a megabyte, mostly in the buffers of TLS."""
+"""The limit on forwarded responses whose clients have stopped reading.
+
+Each such response occupies up to a megabyte, mostly in TLS buffers.
+"""
 _PIECE_BYTES: Final = 32 * 1024
 _TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY)
 _FROM_LEADER: Final = (
@@ -48,10 +51,13 @@ class Leader(Protocol):
     """What the proxy has to know about the cluster."""
 
     def where(self) -> tuple[str, str]:
-        """The leader's node id and the HOST:PORT of its peer port. Raises NoLeader, also if this node is the leader."""
+        """Return the leader's node id and peer address (HOST:PORT).
+
+        Raises NoLeader if no leader is known, or if this node is the leader.
+        """
 
     def address_of(self, node_id: str) -> str | None:
-        """The HOST:PORT of a member's peer port; None if it cannot be reached."""
+        """Return the HOST:PORT of a member's peer port, or None if the member cannot be reached."""
 
     async def until_other(self, node_id: str) -> None:
         """Wait until the node `node_id` is not the leader any more."""
@@ -60,14 +66,18 @@ class Leader(Protocol):
         """The TLS context with the certificate of this member."""
 
     def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
-        """Whether a certificate (DER) that the cluster's authority signed belongs to this member and is not revoked."""
+        """Return whether `certificate` belongs to `node_id` and has not been revoked.
+
+        The certificate is in DER, and must already be known to be signed by the cluster's authority.
+        """
 
 
 class _Connector(aiohttp.TCPConnector):
-    """Connects to one member, and refuses others even if the authority has signed their certificates."""
+    """Connects only to the member `node_id`. Any other node is refused, even if its certificate is validly signed."""
 
     def __init__(self, leader: Leader, node_id: str) -> None:
-        # http.max_connections is the limit. With another one here, waiting pulls could block acknowledgements.
+        # http.max_connections already limits connections. With a second limit here, long-polling pulls could use up the
+        # pool and block acknowledgements.
         super().__init__(limit=0)
         self._leader = leader
         self._node_id = node_id
@@ -87,7 +97,7 @@ class _Connector(aiohttp.TCPConnector):
             if self._leader.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
                 return connection
-            # A pooled connection may be older than the leader's current key, so try a new one.
+            # A pooled connection may predate the leader's current key. In that case, retry with another connection.
             kept = connection.protocol in self._verified
             connection.close()
             if not kept:
@@ -107,13 +117,14 @@ class LeaderProxy:
         self._body_bytes = 0
 
     async def forward(self, call: Call) -> web.StreamResponse:
-        """Returns the leader's response.
+        """Forward the request to the leader, and return the leader's response.
 
         Raises NoLeader or TooBusy if the request was not sent, and OutcomeUnknown if no response arrived.
         """
         node_id, address = self._leader.where()
         body = await call.body()
-        # A body stays in memory until the response, and a pull may wait for minutes.
+        # Limit the total size of large bodies: each stays in memory until its response, which can take minutes for a
+        # pull.
         counted = len(body) if len(body) > LARGE_BYTES else 0
         if self._body_bytes + counted > call.context.limits.body_bytes:
             raise TooBusy("too many large requests are being forwarded to the leader, send this one again")
@@ -132,7 +143,10 @@ class LeaderProxy:
         return upstream
 
     async def _exchange(self, call: Call, body: bytes, node_id: str, address: str) -> web.StreamResponse:
-        """Wait for the node's response for as long as the node is the leader. Raises the same errors as `forward`."""
+        """Send the request to `node_id`, and wait for the response while that node remains the leader.
+
+        Raises the same errors as `forward`.
+        """
         copying = asyncio.ensure_future(self._copy(call, body, node_id, address))
         moved = asyncio.ensure_future(self._leader.until_other(node_id))
         try:
@@ -180,7 +194,7 @@ class LeaderProxy:
         if call.head_only:
             return call.in_parts(upstream.content_type, status=upstream.status, headers=headers)
         if upstream.status == 204 or (upstream.content_length or LARGE_BYTES + 1) <= LARGE_BYTES:
-            headers.pop("Content-Length", None)  # aiohttp sets it
+            headers.pop("Content-Length", None)  # aiohttp sets Content-Length itself
             return web.Response(status=upstream.status, body=await upstream.read(), headers=headers)
         connection = cast("Connection", request.protocol)
         if upstream.content_type == SSE:
@@ -254,7 +268,10 @@ class LeaderProxy:
 
 
 def _limit_received(upstream: aiohttp.ClientResponse) -> None:
-    """Limit the receive buffers for a live response from the leader, because each TLS layer buffers a whole read."""
+    """Shrink the receive buffers for a live response from the leader.
+
+    Each TLS layer buffers everything that one socket read returns, so smaller reads use less memory.
+    """
     transport: Any = None if upstream.connection is None else upstream.connection.transport
     if transport is not None and not transport.is_closing():
         transport.set_read_buffer_limits(_PIECE_BYTES)

@@ -36,7 +36,7 @@ _SCHEMA_NAMES: Final = {
     b"SetTimeRequest": b"Now",
     b"VerificationProblem": b"Flaw",
 }
-"""The published schema name of each class that has another name, because generated clients depend on it."""
+"""Maps class names to their published schema names, where the two differ. Generated clients depend on the latter."""
 _RENAMED: Final = re.compile(rb"\b(?:%b)\b" % b"|".join(_SCHEMA_NAMES))
 
 _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
@@ -66,11 +66,11 @@ _CACHED_ETAGS: Final = (
     "ETags of responses that the client has cached. If one of them is current, the status is 304.",
     {"type": "string", "examples": ['"3"']},
 )
-"""`If-None-Match` on a read, where it validates a cached response. On a write it is a precondition."""
+"""The description and schema of `If-None-Match` for reads. `_HEADERS` describes its use as a write precondition."""
 
 
 def document(routes: Sequence[Route[Any]], limits: Limits) -> bytes:
-    """The document as JSON."""
+    """Return the OpenAPI document as JSON."""
     schemas = _Schemas(routes)
     schemas.limit(limits)
     paths: dict[str, dict[str, Any]] = {}
@@ -100,7 +100,7 @@ def document(routes: Sequence[Route[Any]], limits: Limits) -> bytes:
 
 
 class _Schemas:
-    """The schemas of all bodies, generated together so that a type that several of them use is defined once."""
+    """The schemas of all bodies. They are generated together so that each shared type is defined only once."""
 
     def __init__(self, routes: Iterable[Route[Any]]) -> None:
         types: list[Any] = [Problem]
@@ -111,7 +111,7 @@ class _Schemas:
         self._keys = {repr(kind): index for index, kind in enumerate(types)}
         schemas, self.components = msgspec.json.schema_components(types, ref_template=_REF)
         self._schemas = list(schemas)
-        # Markdown viewers would show an indented paragraph as a block of code.
+        # Remove the docstring's indentation, which Markdown viewers would render as a code block.
         for schema in self.components.values():
             schema["description"] = cleandoc(schema.get("description", ""))
 
@@ -129,9 +129,9 @@ class _Schemas:
 
 
 def _limits_of(limits: Limits) -> dict[str, dict[str, int]]:
-    """The constraints that the configured limits add to fields, by the name of the field.
+    """Map field names to the JSON Schema constraints that follow from the configured limits.
 
-    The limits count bytes, while `maxLength` counts characters, so fewer non-ASCII characters are allowed.
+    The limits count bytes but `maxLength` counts characters, so non-ASCII text reaches the real limit sooner.
     """
     return {
         "limit": _page_limit(limits),
@@ -185,7 +185,10 @@ def _operation_id(method: str, path: str) -> str:
 
 
 def _body_schema(media: str, schema: dict[str, Any]) -> dict[str, Any]:
-    """JSON Schema cannot describe CBOR, which has the same structure, so only JSON bodies get a schema."""
+    """Return `schema` for JSON, and an empty schema for other media types such as CBOR.
+
+    A CBOR body has the same structure as the JSON body, but JSON Schema cannot describe it.
+    """
     return schema if media == JSON else {}
 
 
@@ -220,7 +223,7 @@ def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
 
 
 _NOTHING: Final = {"type": "null"}
-"""The schema of null, which msgspec adds to every optional parameter; a query string cannot express null."""
+"""The schema of null. msgspec adds it to every optional parameter, although a query string cannot express null."""
 
 
 def _query_parameters(struct: type[msgspec.Struct], limits: Limits) -> list[dict[str, Any]]:
@@ -267,7 +270,7 @@ def _responses(route: Route[Any], schemas: _Schemas) -> dict[str, Any]:
 
 
 def _problems(route: Route[Any]) -> dict[int, list[str]]:
-    """The error codes that a route can respond with, by HTTP status, including those that every route has."""
+    """Map each HTTP status to the route's possible error codes, including the codes common to all routes."""
     kinds: list[type[errors.ShoalError]] = [*_ALWAYS, *route.problems]
     kinds += _GUARDED if route.role is not None else ()
     kinds += _OF_STORE if route.of_store else ()
@@ -284,7 +287,7 @@ def _problems(route: Route[Any]) -> dict[int, list[str]]:
 
 
 def _history_of(route: Route[Any]) -> tuple[str, ...]:
-    """The history header, for routes that belong to a store."""
+    """Return the name of the history header in a tuple, or an empty tuple if the route belongs to no store."""
     return (HISTORY,) if route.of_store else ()
 
 

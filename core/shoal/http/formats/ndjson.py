@@ -31,9 +31,10 @@ def one_line(document: bytes) -> bytes:
 async def read(
     call: Call, start: int | None, limit: int, direction: Direction, since: str | None, until: str | None
 ) -> web.StreamResponse:
-    """Send up to `limit` events page by page, then `{"end":true,"version":n}`. Raises TooBusy before anything is sent.
+    """Send up to `limit` events page by page, followed by `{"end":true,"version":n}`.
 
-    Each further page is read only when the budget has enough free memory for a page of the maximum size.
+    After the first page, a page is read only when the response budget has enough free memory for a page of the maximum
+    size. May raise TooBusy, but only before anything is sent.
     """
     budget = call.context.response_budget
     read_page = partial(_read, call, direction, since, until)
@@ -74,7 +75,7 @@ async def _read(
     page = await call.store.streams.read_page(
         call.stream_id, start, min(limit, _PAGE), direction, since=since, until=until, consistency="local"
     )
-    lines = io.BytesIO()  # a list of lines and their concatenation would hold the page twice
+    lines = io.BytesIO()  # Joining a list of lines instead would keep two copies of the page in memory.
     for event in page.events:
         lines.write(one_line(_encode(event_json.event(event, JSON))))
         lines.write(b"\n")

@@ -15,10 +15,10 @@ from shoal.types import AggregateResult, EventsPage, StreamPage
 
 
 class StreamEvents(msgspec.Struct, frozen=True):
-    """A page of a stream. `version` is that of the stream's last event, `next` the version where the next page begins.
+    """A page of a stream. `version` is the version of the stream's last event.
 
-    `next` is null on the last page. `begins_at` is present if the oldest events of the stream were removed: it is the
-    version of the first event that is left.
+    `next` is the version at which the next page begins, or null on the last page. `begins_at` is present if the oldest
+    events of the stream were removed, and is the version of the first remaining event.
     """
 
     stream_id: str
@@ -73,9 +73,9 @@ class Appended(msgspec.Struct, frozen=True):
 
 
 class AppendedToStream(msgspec.Struct, frozen=True):
-    """The versions of the first and the last event that an append to several streams added to this one.
+    """One stream's part of a multi-stream append: the versions of the first and the last event added to the stream.
 
-    With `skip_known`, there are also the position of the last event and the number of events that were `skipped`.
+    With `skip_known`, the result also has the `position` of the last event and the number of `skipped` events.
     """
 
     stream_id: str
@@ -126,7 +126,10 @@ class Folded(msgspec.Struct, frozen=True):
 
 
 def folded(result: AggregateResult) -> Folded:
-    """Convert an aggregate to a response body. Raises InvalidRequest if a sum has too many digits for clients."""
+    """Convert an aggregate to a response body.
+
+    Raises InvalidRequest if a sum has more digits than clients can parse.
+    """
     for name, value in result.state.items():
         tagged = read_tag(value)
         number = tagged.value if isinstance(tagged, Sum) else tagged

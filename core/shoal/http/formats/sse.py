@@ -1,8 +1,9 @@
 """Live responses as server-sent events: tails of streams, and events that a subscription pushes.
 
 A tail first sends the stored events, then `event: caught-up` once, and then new events as they are stored. The next
-page or batch is taken from the store only after the socket has accepted the one before. If a client stops reading, only
-the buffer of its connection is kept (see `live_writer`). When it continues, its events are read again.
+page or batch is fetched from the store only after the socket has accepted the previous one. If a client stops reading,
+the server keeps only the connection's buffer in memory (see `live_writer`). When the client resumes reading, the unsent
+events are fetched from the store again.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _MEDIA: Final = f"{negotiation.SSE}; charset=utf-8"
 _COMMENT: Final = b": still here\n"
 """A keep-alive comment. No empty line follows it, because some clients would treat that as an empty message."""
 _FIRST_S: Final = 0.1
-"""How long to wait for the first event before the response begins, so that an early error still gets its own status."""
+"""How long to wait for the first event before sending the headers, so that an early error can set the HTTP status."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -56,7 +57,8 @@ async def tail_stream(
 
 async def tail_all(call: Call, selection: EventFilter, after: int) -> web.StreamResponse:
     """Send the events of all streams after the position `after`."""
-    await call.store.require_reached(after, "after")  # while the response can still have an error status
+    # Check now, while an error can still set the HTTP status.
+    await call.store.require_reached(after, "after")
     return await _serve(call, _Tail(call, selection, after).send)
 
 
@@ -69,7 +71,7 @@ async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> we
 
 
 async def last_event_id(call: Call) -> int | None:
-    """The position in the header `Last-Event-ID`. Raises InvalidRequest, and the errors of `require_reached`."""
+    """Return the position in `Last-Event-ID`, or None. Raises InvalidRequest, and the errors of `require_reached`."""
     last = call.header("Last-Event-ID")
     if last is None:
         return None
@@ -81,7 +83,7 @@ async def last_event_id(call: Call) -> int | None:
 
 
 async def _position_before(call: Call, start: int) -> int:
-    """The position after which the stream's next event is the one with version `start`."""
+    """Return the global position after which a tail must begin in order to deliver the stream from version `start`."""
     head = call.store.head
     if start == 0:
         return 0
@@ -95,7 +97,11 @@ async def _position_before(call: Call, start: int) -> int:
 async def _serve(
     call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, sends_end: bool = False
 ) -> web.StreamResponse:
-    """Send until the client disconnects, the token is revoked, the history changes, or the server shuts down."""
+    """Run `send` to produce a live response.
+
+    The response ends when the client disconnects, its token is revoked, the store's history changes, or the server
+    shuts down.
+    """
     context, store = call.context, call.store
     headers = context.reply_headers(store)
     unbuffered = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # otherwise nginx buffers events
@@ -140,7 +146,7 @@ async def _deliver(
     *,
     sends_end: bool,
 ) -> None:
-    """Send the events. Expected errors end the response properly."""
+    """Run `send`. After an expected error, end the response cleanly instead of raising."""
     try:
         await send(writer)
     except ShuttingDown:
@@ -157,7 +163,10 @@ async def _deliver(
 
 
 class _Tail:
-    """A tail that begins again at the first unsent event whenever its writer has dropped a page."""
+    """A live tail.
+
+    Whenever the writer discards a page for a slow client, the tail resumes at the first unsent event.
+    """
 
     def __init__(
         self, call: Call, selection: EventFilter, after: int, stream_id: str | None = None, start: int = 0
@@ -198,7 +207,10 @@ class _Tail:
                 await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
 
     def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
-        """The positions and blocks of the events to send. Clears `events`, which the store still refers to."""
+        """Return the positions and SSE blocks of the events to send.
+
+        Clears `events` to free the memory, because the store keeps a reference to the list.
+        """
         allows = self._call.access.allows
         own = [event for event in events if event.version >= self._start and allows(event.stream_id)]
         events.clear()
@@ -206,12 +218,12 @@ class _Tail:
 
 
 async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writer: LiveWriter) -> None:
-    """Send each batch. Events that the writer has dropped keep their leases, and are read again one by one."""
+    """Send each batch. Events that the writer discards for a slow client stay leased, and are reread one by one."""
     async with aclosing(batches):
         async for batch in batches:
             leased = [(event.stream_id, event.version, event.lease, event.attempt) for event in batch]
             blocks = [_block(event.position, delivered(event, JSON)) for event in batch]
-            batch.clear()  # the subscription still refers to the list
+            batch.clear()  # Free the events, because the subscription keeps a reference to the list.
             sent = await writer.send(blocks)
             while sent < len(leased):
                 blocks = await _read_again(call, *leased[sent])
@@ -221,7 +233,7 @@ async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writ
 
 
 async def _read_again(call: Call, stream_id: str, version: int, lease: str, attempt: int) -> list[bytes]:
-    """The block of a leased event, or an empty list if the event has been deleted."""
+    """Reread a leased event and return its SSE block in a list, which is empty if the event has been deleted."""
     try:
         async with call.context.live_budget.catching_up:
             event = await call.store.streams.read_event(stream_id, version, consistency="local")

@@ -1,6 +1,6 @@
 """Query parameters, request bodies and response bodies of the subscription routes.
 
-These classes check types and rules that involve several fields. The store checks selectors and the ranges of options.
+These classes validate field types and cross-field rules. The store validates selectors and the ranges of options.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from shoal.types import (
 DEFAULT_CONSUMER: Final = "default"
 REASON_BYTES: Final = 1_000
 MAX_SETTLED: Final = 10_000
-"""The largest number of events that one request may settle."""
+"""The maximum number of leases or events that one ack, nack or lease extension may list."""
 
 _Whole = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
 _Wait = Annotated[int, Meta(ge=0, le=60_000, description="How long to wait, in milliseconds.")]
@@ -66,7 +66,7 @@ def check_consumer(value: str, limits: Limits, pointer: str = "/consumer") -> No
 
 
 class Push(msgspec.Struct, frozen=True, kw_only=True):
-    """Pushes events to `consumer` as they are stored, with at most `prefetch` of them not yet acknowledged."""
+    """Pushes events to `consumer` as they are stored. At most `prefetch` events are unacknowledged at a time."""
 
     consumer: Text = DEFAULT_CONSUMER
     prefetch: PageLimit | None = None
@@ -81,7 +81,7 @@ class ParkedRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class Replay(msgspec.Struct, frozen=True, kw_only=True):
-    """Delivers all parked events again, only the first `limit`, or only the one at `position`."""
+    """Redelivers parked events: all by default, the first `limit` events, or the single event at `position`."""
 
     limit: (
         Annotated[
@@ -138,14 +138,14 @@ class SentSubscription(SentOptions, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 class SentPull(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A consumer's request for up to `count` events. If there are none, the response waits for up to `wait_ms`."""
+    """A consumer's request for up to `count` events. If no event is available, the server waits up to `wait_ms`."""
 
     count: PageLimit | None = None
     wait_ms: _Wait = 0
     consumer: Text = DEFAULT_CONSUMER
 
     def check(self, limits: Limits) -> None:
-        """Raises InvalidRequest."""
+        """Raise InvalidRequest if the consumer's name is invalid."""
         check_consumer(self.consumer, limits)
 
 
@@ -167,7 +167,7 @@ class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     events: Annotated[list[EventName], Meta(max_length=MAX_SETTLED)] | UnsetType = UNSET
 
     def check(self, limits: Limits) -> None:
-        """Raises InvalidRequest for a bad id, and unless exactly one field is given."""
+        """Raise InvalidRequest if a stream id is invalid, or if the number of fields given is not exactly one."""
         if sum(given is not UNSET for given in (self.leases, self.position, self.events)) != 1:
             raise InvalidRequest("send exactly one of leases, position and events", pointer="")
         for index, event in enumerate(self.events or ()):
@@ -175,10 +175,10 @@ class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentNack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Events that could not be processed, by their leases.
+    """Reports events that could not be processed. `leases` identifies the events.
 
-    `retry` delivers them again after `delay_ms` (by default after the pause that `backoff_ms` sets), `park` sets them
-    aside, and `skip` counts them as processed.
+    The action `retry` delivers them again after `delay_ms`, which defaults to the subscription's `backoff_ms`. `park`
+    sets them aside, and `skip` treats them as processed.
     """
 
     leases: _Leases
@@ -187,13 +187,13 @@ class SentNack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: Annotated[str, Meta(max_length=REASON_BYTES, extra_json_schema=NO_NUL)] = ""
 
     def check(self) -> None:
-        """Raises InvalidRequest."""
+        """Raise InvalidRequest if `reason` is too long or is not valid text."""
         if self.reason:
             check_text(self.reason, REASON_BYTES, "/reason")
 
 
 class SentExtension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Events that are still being processed, by their leases."""
+    """The leases to extend, because their events are still being processed."""
 
     leases: _Leases
 
@@ -212,13 +212,13 @@ class SentKeepAlive(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentLeave(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The consumer that stops."""
+    """Names the consumer that is leaving the subscription."""
 
     consumer: Text
 
 
 class StoredSubscription(msgspec.Struct, frozen=True, kw_only=True):
-    """A subscription. It has settled (processed, parked or skipped) all its events up to the position `checkpoint`."""
+    """A subscription. All its events up to the position `checkpoint` have been processed, parked or skipped."""
 
     name: str
     type: SubscriptionType
@@ -266,7 +266,7 @@ class DeliveredEvent(RecordedEvent, frozen=True, kw_only=True):
 
 
 class DeliveredEvents(msgspec.Struct, frozen=True):
-    """The events for this consumer: first those that are delivered again, then new ones in the order of positions."""
+    """The events for this consumer: redelivered events first, then new events in order of position."""
 
     events: list[DeliveredEvent]
 
@@ -277,7 +277,7 @@ def delivered(event: Delivered, media: str) -> DeliveredEvent:
 
 
 class ParkedEventBody(RecordedEvent, frozen=True, kw_only=True):
-    """A parked event, the reason, and the number of its deliveries. `replaying` is true while it is delivered again."""
+    """A parked event, with the reason for parking and its delivery count. `replaying` is true during a replay."""
 
     reason: str
     attempts: int

@@ -1,5 +1,5 @@
-"""What all routes share.
+"""The infrastructure that all routes share.
 
-This covers routing, authentication, parsing of requests, encoding of responses, and limits on connections and memory.
-No route is defined here.
+It covers routing, authentication, parsing of requests, encoding of responses, and limits on connections and memory. No
+route is defined here.
 """

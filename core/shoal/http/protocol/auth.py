@@ -25,7 +25,7 @@ WATCH_S: Final = 1.0
 FRESH_S: Final = 0.25
 """How long the tokens are cached. A revoked token may be accepted for this long."""
 NEW_S: Final = 0.02
-"""How long the tokens are cached for a request with an unknown token, which may have been created just now."""
+"""The shorter cache lifetime that applies when a request's token is unknown, since the token may be brand new."""
 
 
 class Tokens(Protocol):
@@ -39,7 +39,7 @@ class Tokens(Protocol):
 
 
 class Access:
-    """The streams that a request may use: those that match one of `patterns`, or all if there are none."""
+    """The streams that a request may use: those that match one of `patterns`, or all streams if `patterns` is empty."""
 
     __slots__ = ("forwarded", "patterns", "token")
 
@@ -49,7 +49,7 @@ class Access:
         self.patterns = patterns
         self.token = token
         self.forwarded = forwarded
-        """The request came through another member, which has checked the token and watches for its revocation."""
+        """Whether another member forwarded the request. That member checked the token and watches for revocation."""
 
     def allows(self, stream_id: str) -> bool:
         """Whether the token grants this stream."""
@@ -71,15 +71,18 @@ class Access:
             )
 
     def covers(self, pattern: str) -> bool:
-        """Whether the token certainly grants every stream that a pattern matches."""
+        """Return True if the token is known to grant every stream that `pattern` matches."""
         return not self.patterns or any(_within(pattern, own) for own in self.patterns)
 
     def confine(self, pattern: str | None, parameter: str = "stream_pattern") -> str | None:
-        """The stream pattern to use for a read of all streams.
+        """Return the stream pattern that restricts a read of all streams to what the token grants.
 
-        Without `pattern`, returns the token's pattern that covers all its other patterns. If there is no such pattern,
-        returns None, and the caller must restrict the query to `patterns`: filtering afterwards would leak the cursor.
-        Raises Forbidden if the token does not cover `pattern`. `parameter` is the name to use in the error.
+        If `pattern` is given, it is returned unchanged. Raises Forbidden if the token does not cover it; the error
+        message refers to the pattern by the name `parameter`.
+
+        If `pattern` is None, the result is the token pattern that covers all the token's other patterns, or None if
+        there is no such pattern. After None, the caller must restrict the query itself to `self.patterns`. Filtering
+        the results instead would leak information about other streams through the page cursor.
         """
         if not self.patterns:
             return pattern
@@ -95,11 +98,11 @@ class Access:
         )
 
     def names_system(self, pattern: str | None) -> bool:
-        """Whether `pattern` selects system streams (`$...`). If it is None, the token's patterns are checked."""
+        """Return whether `pattern` selects system streams (`$...`). For None, check the token's patterns instead."""
         return any(each.startswith("$") for each in (self.patterns if pattern is None else (pattern,)))
 
     def covering(self, prefix: str) -> str | None:
-        """The pattern of the token that matches every stream whose id begins with `prefix`, if there is one."""
+        """Return a token pattern that matches every stream id beginning with `prefix`, or None."""
         return next((own for own in self.patterns if _within(f"{prefix}*", own)), None)
 
 
@@ -109,9 +112,11 @@ EVERYTHING: Final = Access()
 class Authenticator:
     """Decides which requests are allowed.
 
-    Until the first token is created, every request is allowed, unless `needs_tokens` is set because other machines
-    can reach the node. When the last token is revoked, no request is allowed. The tokens are read again only when a
-    request arrives and the cache is older than `FRESH_S`, so that an idle node does no work.
+    Until the first token is created, every request is allowed. The exception is a node that other machines can reach,
+    for which `needs_tokens` is set. After the last token is revoked, every request is refused.
+
+    The tokens are reread only when a request arrives and the cache is older than `FRESH_S`, so an idle node does no
+    work.
     """
 
     def __init__(
@@ -176,11 +181,11 @@ class Authenticator:
 
     @property
     def stale(self) -> bool:
-        """Whether the tokens were never read, or too long ago."""
+        """Whether the token cache is unloaded or older than `FRESH_S`."""
         return not self._loaded or self._now_s() - self._loaded_at > FRESH_S
 
     async def refresh(self) -> None:
-        """Read the tokens again. Requests that arrive while they are read wait for the same result."""
+        """Reload the tokens. Concurrent callers share a single read."""
         if self._loading is None:
             self._loading = asyncio.ensure_future(self._load())
         await asyncio.shield(self._loading)
@@ -200,7 +205,10 @@ class Authenticator:
         self._loaded, self._loaded_at = True, began_at
 
     def _read(self) -> tuple[Sequence[Token], bool]:
-        """Read the tokens before `guards`, so that a token file created in between cannot leave the node open."""
+        """Return the tokens, and whether requests need a token.
+
+        The tokens are read first, so that a token file created between the two reads cannot leave the node unprotected.
+        """
         return self._source.tokens(), self._source.guards()
 
     async def wait_revoked(self, access: Access) -> None:
@@ -225,11 +233,11 @@ class Authenticator:
 
 
 def _within(pattern: str, own: str) -> bool:
-    """Whether `own` certainly matches every stream that `pattern` matches.
+    """Return True if the pattern `own` is known to match every stream that `pattern` matches.
 
-    `own` is matched against `pattern` as if `pattern` were a stream id, so a `*` in `own` also matches wildcards.
-    A `?` in `own` would wrongly match a `*` in `pattern`, which can stand for several characters. In that case the two
-    patterns must be equal.
+    The test treats `pattern` as a literal stream id and matches `own` against it, so a `*` in `own` also matches
+    wildcards. However, a `?` in `own` would wrongly match a `*` in `pattern`, which can stand for several characters.
+    If both wildcards are present, the two patterns must therefore be equal.
     """
     if "?" in own and "*" in pattern:
         return pattern == own
@@ -246,7 +254,7 @@ class _ForwardedAccess(msgspec.Struct, frozen=True, array_like=True):
 
 
 def encode_access(access: Access) -> str:
-    """Encode an access as the value of a header."""
+    """Encode the stream patterns of `access` as the value of the `Shoal-Access` header."""
     return base64.b64encode(msgspec.json.encode(_ForwardedAccess(access.patterns))).decode()
 
 

@@ -1,6 +1,7 @@
 """Reads request bodies within limits of size, time and memory, then decodes and validates them.
 
-Large bodies are decoded in a thread, one at a time, because the Python values take several times as much memory.
+Large bodies are decoded in a thread. Only one is decoded at a time, because the decoded Python values take several
+times as much memory as the body.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ SentObject = Annotated[msgspec.Raw, Meta(extra_json_schema={"type": ["object", "
 """A JSON object or null, kept as the bytes that the client sent."""
 
 LARGE_BYTES: Final = 256 * 1024
-"""Decoding a larger body would block the event loop for some milliseconds, so it is done in a thread."""
+"""Bodies above this size are decoded in a thread, because they would block the event loop for milliseconds."""
 
 _BUDGET_BODIES: Final = 4
 """How many bodies of the largest size may be in memory at once, including those still arriving."""
@@ -49,7 +50,10 @@ class BodyReader:
     async def in_thread(
         self, work: Callable[Concatenate[bytes, P], T], raw: bytes, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """The result of `work` on a large body, computed in a thread. Raises TooBusy if too many bodies are waiting."""
+        """Run `work` on a large body in a thread, and return the result.
+
+        Raises TooBusy if too many bodies are waiting.
+        """
         if len(raw) > self._budget:
             raise TooBusy("too many large bodies are being read at once, send this one again")
         self._budget -= len(raw)
@@ -108,7 +112,7 @@ def _too_large(size: int, limit: int) -> BodyTooLarge:
 
 
 def sent_metadata(sent: msgspec.Raw) -> bytes | None:
-    """The metadata to store: None for null and for an empty object. Raises InvalidRequest."""
+    """Return the metadata bytes to store, or None if the client sent null or `{}`. Raises InvalidRequest."""
     raw = bytes(sent)
     if raw == _NULL:
         return None
@@ -118,12 +122,12 @@ def sent_metadata(sent: msgspec.Raw) -> bytes | None:
 
 
 def deeper(limits: Limits, levels: int) -> Limits:
-    """The limits for a body in which `levels` levels of JSON surround each payload."""
+    """Return `limits` with the nesting limit raised by `levels`, to allow for the JSON that wraps each payload."""
     return msgspec.structs.replace(limits, depth=limits.depth + levels)
 
 
 def decode(raw: bytes, content_type: str | None, shape: type[T], limits: Limits) -> T:
-    """Decode a JSON or CBOR body into `shape`. Raises InvalidRequest with a pointer, or UnsupportedMediaType."""
+    """Decode a JSON or CBOR body into `shape`. Raises InvalidRequest (with a JSON pointer), UnsupportedMediaType."""
     if body_type(content_type) == CBOR:
         return convert(decode_cbor(raw, limits), shape)
     check_json(raw, limits)

@@ -1,8 +1,10 @@
-"""Protects a node without tokens from web pages of other sites.
+"""Protects a node that has no tokens against requests from other sites' web pages.
 
-A browser lets any web page send requests to a node on 127.0.0.1. A node without tokens therefore refuses requests
-from pages of other origins. It also refuses unknown host names, to prevent DNS rebinding: an attacker points a site's
-name at 127.0.0.1, so that the browser treats the node as the same origin, but `Host` still contains the site's name.
+A browser lets any web page send requests to a node on 127.0.0.1. A node without tokens therefore refuses requests from
+pages of other origins. It also refuses unknown host names, to prevent DNS rebinding. In that attack, a site's name is
+pointed at 127.0.0.1, so that the browser treats the node as the site's own origin. The `Host` header still contains the
+site's name, which reveals the attack.
+
 A node with tokens needs no such checks, because other pages have no token. Pages from the origins in
 `http.allowed_origins` may use the node like any program (CORS).
 """
@@ -20,7 +22,7 @@ from shoal.errors import Forbidden
 
 _HOST: Final = re.compile(r"(\[[0-9A-Fa-f:.]+\]|[^:\[\]]+)(:[0-9]*)?")
 _OWN: Final = frozenset({"same-origin", "none"})
-"""Values of `Sec-Fetch-Site` for pages of the node itself, and for an address that the user typed."""
+"""The values of `Sec-Fetch-Site` that mean the request came from the node's own page or from the address bar."""
 _REQUEST_METHOD: Final = "Access-Control-Request-Method"
 _EXPOSED: Final = "ETag, Link, Location, Retry-After, Shoal-History, Shoal-Node, Shoal-Position, Shoal-Role"
 _PREFLIGHT_S: Final = 600
@@ -37,7 +39,7 @@ class Browsers:
         self._origins = frozenset(origins)
 
     def check_host(self, request: web.BaseRequest) -> None:
-        """Raises Forbidden if a request to a node without tokens names a host that is not the node's own."""
+        """Raise Forbidden if the `Host` header is neither local nor allowed. Used only on nodes without tokens."""
         for host in request.headers.getall("Host", []):
             if not self._is_own(host):
                 raise Forbidden(

@@ -16,7 +16,7 @@ T = TypeVar("T")
 
 @asynccontextmanager
 async def stop_signals(call: Call) -> AsyncIterator[set[asyncio.Task[None]]]:
-    """Tasks that end when the client disconnects, when its token is revoked, and when the server shuts down."""
+    """Yield a set of tasks, one of which finishes on client disconnect, token revocation or server shutdown."""
     context = call.context
     watching = {asyncio.create_task(_closing(context.closing))}
     protocol = call.request.protocol
@@ -35,7 +35,7 @@ async def _closing(event: asyncio.Event) -> None:
 
 
 async def cancel(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel tasks and wait for them. Raises what they raised, except ShuttingDown, which is expected here."""
+    """Cancel tasks and wait for them. Re-raise the first error, ignoring ShuttingDown, which is expected here."""
     for task in tasks:
         task.cancel()
     for result in await asyncio.gather(*tasks, return_exceptions=True):
@@ -44,9 +44,10 @@ async def cancel(*tasks: asyncio.Task[Any]) -> None:
 
 
 async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
-    """The result of `work`, or `otherwise` if the server shuts down before it is finished.
+    """Return the result of `work`, or `otherwise` if the server shuts down before `work` finishes.
 
-    Cancels `work` and raises ConnectionResetError if the client disconnects, or Unauthorized if its token is revoked.
+    If the client disconnects, cancel `work` and raise ConnectionResetError. If the client's token is revoked, cancel
+    `work` and raise Unauthorized.
     """
     task = asyncio.create_task(work)
     async with stop_signals(call) as ending:
@@ -56,7 +57,8 @@ async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
             task.cancel()
             # Retrieve the result, because asyncio logs an exception that is never retrieved.
             await asyncio.gather(task, return_exceptions=True)
-    if not task.cancelled():  # it may have finished before it was cancelled, and its result must not be lost
+    # The task may have finished before the cancellation, and then its result must not be lost.
+    if not task.cancelled():
         return task.result()
     if call.gone:
         raise ConnectionResetError("the client disconnected before its response")

@@ -1,9 +1,9 @@
 """Limits the number of connections and the time that clients may take, and rejects invalid HTTP.
 
-aiohttp itself only has a timeout for idle connections. Here, the head of a request may have at most `_HEAD_BYTES`
-and must arrive within the header timeout. That timeout starts with the head's first byte or, for the first request,
-when the connection opens. A client must keep reading its response, unless the response is live. The timeout for
-request bodies is in `bodies`.
+aiohttp itself only has a timeout for idle connections. This module adds that a request's head (request line and
+headers) may have at most `_HEAD_BYTES` and must arrive within the header timeout. That timeout starts with the head's
+first byte or, for the first request, when the connection opens. A client must also keep reading its response, unless
+the response is live (server-sent events). The timeout for request bodies is in `bodies`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ _LINGER_S: Final = 1.0
 _STALL_S: Final = 30.0
 _HEAD_BYTES: Final = 64 * 1024
 _LIVE_BUFFER_BYTES: Final = 16 * 1024
-"""A live response pauses at this many unsent bytes. The default is four times as much, and with TLS half a megabyte."""
+"""A live response pauses at this many unsent bytes. The default limit would be 64 KiB, or 512 KiB with TLS."""
 _LIVE_UNSENT_BYTES: Final = 256 * 1024
-"""The limit for a live response in the kernel's send queue, which would otherwise hold megabytes per stalled client."""
+"""Caps the kernel's send queue for a live response. Otherwise the queue could hold megabytes per stalled client."""
 _SETTINGS: Final[dict[str, Any]] = {
     "access_log": None,
     "keepalive_timeout": _KEEPALIVE_S,
@@ -90,7 +90,7 @@ class Connections(web.Server):
                 self._drained.set()
 
     def __call__(self) -> web.RequestHandler:
-        """The protocol of a new connection."""
+        """Create the asyncio protocol for a new connection."""
         return Connection(self)
 
     def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
@@ -103,9 +103,10 @@ class Connections(web.Server):
 
 
 class Connection(web.RequestHandler):
-    """A connection with timeouts for the head of a request, and for a client that stops reading its response.
+    """A connection with timeouts for slow request heads and for clients that stop reading their response.
 
-    When every request that aiohttp has parsed has a response, incoming data belongs to the head of the next request.
+    To detect the start of a head, the connection counts parsed requests and responses. When the counts are equal,
+    incoming data belongs to the head of the next request.
     """
 
     __slots__ = (
@@ -153,7 +154,11 @@ class Connection(web.RequestHandler):
             response.force_close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Enforce the limit here, because asyncio may use `__call__` many times before the first connection is made."""
+        """Accept the connection, or refuse it if the connection limit is reached.
+
+        The limit cannot be enforced in `Connections.__call__`, because asyncio may create many protocols before it
+        reports the first connection.
+        """
         if self._guard.open >= self._guard.limit:
             _refuse(transport, self._guard.limit)
             return
@@ -176,7 +181,7 @@ class Connection(web.RequestHandler):
             self._head_bytes = 0
 
     def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - inherited signature
-        """Resume only if reading was paused. aiohttp calls this method after every body, which is slow otherwise."""
+        """Resume reading only if it was paused. aiohttp calls this after every body, and the base method is slow."""
         if self._reading_paused:
             super().resume_reading(resume_parser)
 
@@ -193,16 +198,17 @@ class Connection(web.RequestHandler):
         super().connection_lost(exc)
 
     def cancel_if_lost(self) -> None:
-        """Cancel the calling task if the client disconnects before the response. Only for requests that change nothing.
+        """Arrange for the calling task to be cancelled if the client disconnects before the response.
 
-        Raises ConnectionResetError if it has disconnected already.
+        Use this only for requests that change nothing. Raises ConnectionResetError if the client has already
+        disconnected.
         """
         if self.transport is None:
             raise ConnectionResetError("the client disconnected before its response")
         self._reading = asyncio.current_task()
 
     async def writable(self) -> None:
-        """Wait until the socket accepts more. Unlike aiohttp's `drain`, this may be cancelled and called again.
+        """Wait until the socket accepts more data. Unlike aiohttp's `drain`, this is safe to cancel and call again.
 
         Raises ConnectionResetError if the client has disconnected.
         """
@@ -213,7 +219,7 @@ class Connection(web.RequestHandler):
             raise ConnectionResetError("the client disconnected before the end of its response")
 
     async def lost(self) -> None:
-        """Wait until the client disconnects. Only the request in progress may call this."""
+        """Wait until the client disconnects. Only the handler of the current request may call this method."""
         if self.transport is not None:
             self._lost = self._loop.create_future()
             await self._lost
@@ -249,7 +255,8 @@ class Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Respond with a problem document if a request is not valid HTTP, or if its handler crashed."""
         if isinstance(exc, ConnectionError):
-            # The traceback is part of a cycle, which would keep the unsent body until the next garbage collection.
+            # Drop the traceback. It forms a reference cycle that would keep the unsent body in memory until the next
+            # garbage collection.
             raise exc.with_traceback(None)
         if request.writer.output_size > 0:
             raise ConnectionResetError("the response is truncated")
@@ -268,9 +275,9 @@ class Connection(web.RequestHandler):
             self._head_timer = self._loop.call_later(self._guard.header_timeout_s, self._check_head)
 
     def _check_head(self) -> None:
-        """Close the connection if a head is overdue.
+        """Close the connection if a request's head is overdue.
 
-        One timer serves many requests, since starting timers costs time.
+        The timer is reused across requests, because starting a timer for each request would be slow.
         """
         self._head_timer = None
         if not self._head_since:
@@ -312,6 +319,6 @@ def _refuse(transport: asyncio.BaseTransport, limit: int) -> None:
         f"Content-Length: {len(body)}\r\nRetry-After: {problems.RETRY_AFTER_S}\r\nConnection: close\r\n\r\n"
     )
     transport.set_protocol(asyncio.Protocol())
-    # uvloop's transport has this interface without being a subclass.
+    # uvloop's transport implements WriteTransport without subclassing it.
     cast("asyncio.WriteTransport", transport).write(head.encode() + body)
     transport.close()

@@ -51,16 +51,16 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 HISTORY: Final = "Shoal-History"
-"""The header with the id of the history that the positions in a request or response belong to."""
+"""The header that identifies the store history to which the positions in a request or response belong."""
 CLIENT: Final = "Shoal-Client"
-"""The header of a forwarded request with the address of the client."""
+"""The header that carries the client's address in a forwarded request."""
 DEFAULT_PAGE: Final = 100
 """How many items a page has if the request has no `limit`."""
 _encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class ServedStreams(Streams, Protocol):
-    """A store's streams, and an append for events that are already validated and encoded."""
+    """Extends `Streams` with what the HTTP API needs, such as appending events that are already encoded."""
 
     def append_proposed(
         self,
@@ -90,17 +90,20 @@ class ServedStreams(Streams, Protocol):
         *,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """Like `tail`, but yields pages that the caller may clear. A page at the head comes with the head position."""
+        """Like `tail`, but yields (events, head) pairs. The caller may clear each list of events.
+
+        `head` is the store's head position if the page reaches the head, and None otherwise.
+        """
 
 
 class ServedSnapshots(Snapshots, Protocol):
-    """A store's snapshots, and a method to save one that is already validated and encoded."""
+    """Extends `Snapshots` with what the HTTP API needs, such as saving a snapshot that is already encoded."""
 
     async def save_encoded(self, command: SaveSnapshot) -> None:
         """Like `save`, but without validation."""
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
-        """The size in bytes of each snapshot that `list` would return, by version."""
+        """Map the version of each snapshot that `list` would return to the snapshot's size in bytes."""
 
 
 class ServedCorrections(Protocol):
@@ -133,10 +136,13 @@ class ServedStore(Store, Protocol):
         """The position of the last event."""
 
     async def require_history(self, history: str) -> None:
-        """Raises OtherHistory if the store has another history, and the errors of `read_barrier`."""
+        """Raise OtherHistory if `history` is not the store's history id.
+
+        May also raise the errors of `read_barrier`.
+        """
 
     async def require_reached(self, position: int, pointer: str) -> None:
-        """Raises InvalidRequest if `position` is after the last event, and the errors of `read_barrier`."""
+        """Raise InvalidRequest if `position` is after the last event. May also raise the errors of `read_barrier`."""
 
     async def wait_for(self, position: int, timeout_ms: int) -> None:
         """Wait until the event at `position` can be read here. Raises Timeout."""
@@ -149,7 +155,7 @@ class ServedStore(Store, Protocol):
 
 
 class Verified(Protocol):
-    """How much a verification has checked, and the problems that it found."""
+    """The result of a verification: the number of items checked, and the problems found."""
 
     stores: int
     streams: int
@@ -182,10 +188,10 @@ class ServedClock(Protocol):
     """The cluster's shared clock. See shoal.node.shared_clock."""
 
     def boards(self) -> Mapping[str, BoardTime]:
-        """The current time of this node and of all nodes that respond, by node id."""
+        """Return the current time on this node and on each node that responds, by node id."""
 
     def tell(self, time_us: int) -> None:
-        """Set the time to a value that an operator gave. Raises InvalidRequest."""
+        """Set the clock to a time supplied by an operator. Raises InvalidRequest."""
 
 
 class ServedNode(Protocol):
@@ -197,7 +203,7 @@ class ServedNode(Protocol):
         """Returns the store with this name. Raises NotFound."""
 
     async def await_store(self, name: str) -> None:
-        """Wait until a missing store is replicated here or is known not to exist. Raises NoLeader, Timeout."""
+        """Wait until the store `name` is replicated to this node or is known not to exist. Raises NoLeader, Timeout."""
 
     async def create_store(self, name: str) -> object: ...
     async def drop_store(self, name: str) -> None: ...
@@ -209,7 +215,7 @@ class ServedNode(Protocol):
         """Returns the node's identity and Raft state, such as `node_id`, `role`, `term` and `commit_index`."""
 
     async def count_lags(self) -> None:
-        """Bring the lags of subscriptions in `stats` up to date."""
+        """Recompute the subscription lags that `stats` reports."""
 
     def stats(self) -> dict[str, float]:
         """Returns the node's counters and gauges."""
@@ -236,11 +242,11 @@ class MakesBackups(Protocol):
     """Makes backups. See shoal.node.backups."""
 
     def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
-        """Yield the parts of a backup file. With `since`, the file has only what is newer than that backup."""
+        """Yield the parts of a backup file. If `since` identifies an earlier backup, include only newer data."""
 
 
 class ServedMembers(Protocol):
-    """Changes the members of the cluster. Raises NoLeader if this node is not the leader, unless noted otherwise."""
+    """Changes the cluster's membership. Unless noted otherwise, methods raise NoLeader on a non-leader."""
 
     async def add(self, node_id: str | None, address: str | None = None, role: str = "voter") -> str:
         """Add an empty node, given by its node id or address. Returns its node id."""
@@ -265,7 +271,7 @@ class ServedCluster(Protocol):
         """The body of `GET /v1/cluster`."""
 
     def obstacle(self) -> Unavailable | None:
-        """Why the node cannot serve requests, and what to do about it; None if it can."""
+        """Return an error that says why the node cannot serve requests and what to do, or None if the node is ready."""
 
     @property
     def lag_ms(self) -> int:
@@ -273,13 +279,13 @@ class ServedCluster(Protocol):
 
     @property
     def peer_port(self) -> int | None:
-        """The port for the other nodes; None while it is not open."""
+        """The port on which this node listens for other nodes, or None while that port is not open."""
 
     def stats(self) -> dict[str, float]:
         """Returns the cluster's gauges."""
 
     async def accept(self, node_id: str) -> None:
-        """Accept that a member runs on other hardware than before. Works on any node."""
+        """Approve the move of a member to different hardware. Works on any node."""
 
     @property
     def members(self) -> ServedMembers: ...
@@ -287,7 +293,10 @@ class ServedCluster(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Diagnostics:
-    """The recent log, disk wear and certificates of the process. Each certificate callback returns the current PEM."""
+    """The process's recent log lines, disk wear and certificates.
+
+    `certificates` maps each use to a function that returns the current certificate as PEM.
+    """
 
     log: RecentLog = field(default_factory=RecentLog)
     wear: WearMeter = field(default_factory=WearMeter)
@@ -328,7 +337,10 @@ class Context:
         self.live_budget = pacing.LiveBudget()
         self.closing = asyncio.Event()
         self.openapi: Callable[[], bytes] = bytes
-        """Generates the OpenAPI document. That takes half a second on a small board, so it is done on first use."""
+        """Generates the OpenAPI document.
+
+        Generation takes half a second on a small board, so it waits for first use.
+        """
         self.requests: Counter[int] = Counter()
         self.leader_proxy: ForwardsToLeader | None = None
         """Set if the node is in a cluster."""
@@ -341,7 +353,7 @@ class Context:
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
 
     def ids_for_a_thread(self) -> EventIds:
-        """A new generator of event ids, because `ids` may only be used on the event loop."""
+        """Return a separate event id generator for a worker thread, because `ids` is safe only on the event loop."""
         now_ms = self._now_ms()
         return EventIds(now_ms=lambda: now_ms)
 
@@ -351,7 +363,7 @@ class Context:
         return self.node.stats() | self.cluster.stats() | by_status
 
     def reply_headers(self, store: ServedStore) -> dict[str, str]:
-        """The headers that every response about a store's events has."""
+        """Return the headers to include in every response about a store's events."""
         info = self.node.info()
         return {
             HISTORY: store.history,
@@ -404,7 +416,7 @@ class Call:
 
     @property
     def client_address(self) -> str | None:
-        """The IP address of the client, also if another member has forwarded its request."""
+        """The IP address of the original client, even if another member forwarded the request."""
         return self.request.headers.get(CLIENT) if self.access.forwarded else self.request.remote
 
     @property
@@ -419,13 +431,13 @@ class Call:
         return int(self.ids["version"])
 
     def page_limit(self, requested: int | None) -> int:
-        """The number of items for a page: the requested one or the default, and at most the configured one."""
+        """Return the page size: `requested` (or the default), capped at `limits.page_events`."""
         return min(DEFAULT_PAGE if requested is None else requested, self.context.limits.page_events)
 
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
-        """Raise InvalidRequest for timestamps in the wrong unit.
+        """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.
 
-        A timestamp in 1970 is accepted only if the token may read events of that year.
+        Such a timestamp falls in 1970, and is accepted only if the store has events from 1970 that the token may read.
         """
         await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 
@@ -435,7 +447,10 @@ class Call:
         return await self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
 
     async def decoded(self, shape: type[T], limits: Limits) -> T:
-        """The request's body as `shape`. Raises the errors of `body`, InvalidRequest, UnsupportedMediaType."""
+        """Decode the request's body as `shape`.
+
+        Raises InvalidRequest, UnsupportedMediaType and the errors of `body`.
+        """
         raw, content_type = await self.body(), self.request.headers.get("Content-Type")
         if len(raw) <= LARGE_BYTES:
             return decode(raw, content_type, shape, limits)
@@ -454,9 +469,9 @@ class Call:
         return self.request.method == "HEAD"
 
     def complete(self, response: web.StreamResponse) -> None:
-        """Add the headers that every response needs, unless they are present or the headers were already sent.
+        """Add the standard headers to a response: the store's history, `Vary`, and the CORS headers.
 
-        These are the store's history, `Vary`, and the CORS headers.
+        Headers that are already set are kept. Does nothing if the response's headers have been sent.
         """
         if response.prepared:
             return
@@ -495,7 +510,7 @@ class Call:
     def respond_with_data(
         self, value: Any, *, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
-        """Like `respond`, for data from the store. A large response is sent in parts, or refused if memory is short."""
+        """Like `respond`, but for store data. A large response is sent in parts, or refused if memory is short."""
         body = self._encoded(value)
         described = (
             self.context.reply_headers(self.store) | {"Content-Type": self.media} | dict(headers or {})

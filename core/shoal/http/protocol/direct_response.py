@@ -1,4 +1,7 @@
-"""Writes the response to an append directly to the socket, because aiohttp's writer takes a quarter of the time."""
+"""Writes the response to an append directly to the socket.
+
+aiohttp's response writer would account for a quarter of the time that the request takes.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,10 @@ from aiohttp.abc import AbstractStreamWriter
 
 
 class Reply(web.Response):
-    """A small response that is written directly to the socket if the connection stays open, and otherwise by aiohttp.
+    """A small response that bypasses aiohttp's writer on keep-alive connections.
 
-    Headers are not escaped, so they must not contain anything from the client's headers or body.
+    On other connections, aiohttp writes the response as usual. Headers are not escaped, so they must not contain
+    anything from the client's headers or body.
     """
 
     def __init__(self, status: int, body: bytes, headers: Mapping[str, str]) -> None:
@@ -53,7 +57,7 @@ class Reply(web.Response):
 
 
 class _Date:
-    """The current time as HTTP formats it, computed once per second."""
+    """The current time in HTTP date format, recomputed at most once per second."""
 
     def __init__(self) -> None:
         self._second = 0

@@ -1,8 +1,9 @@
 """Writes the events of a live response without keeping them in memory for a client that has stopped reading.
 
-Events wait for a full socket only briefly, and only within a budget that all live responses share. Otherwise they are
-dropped, and the caller reads them from the store again when the client continues. A stalled client therefore costs no
-more than the buffer of its connection, however large the events are, and it never makes another client wait.
+When the socket's buffer is full, unsent events are kept only briefly, and only within a memory budget that all live
+responses share. After that they are discarded, and the caller rereads them from the store when the client resumes
+reading. However large the events are, a stalled client therefore uses only its connection's buffer, and never delays
+another client.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.pacing import LARGE_BYTES, LiveBudget
 
 HOLD_S: Final = 1.0
-"""How long events wait for a full socket. A slow client thus causes at most one repeated read in this time."""
+"""How long unsent events are kept while the socket is full. A slow client causes at most one reread per period."""
 _JOINED_BYTES: Final = 32 * 1024
 
 
@@ -32,17 +33,18 @@ class LiveWriter:
         self._budget = budget
         self._connection = cast("Connection", request.protocol)
         self._offset = 0
-        """How many bytes of a large block were written, while it is incomplete."""
+        """How many bytes of a partly written large block have been sent, or 0 between blocks."""
         self._checksum: int | None = None
-        """The CRC of the incomplete block, kept while the block itself is dropped from memory."""
+        """The CRC of a partly written block that was discarded, used to check that the reread block is identical."""
         self._is_reading = False
-        """Whether the client drained the socket the last time that it was full."""
+        """Whether the client drained the socket after it most recently filled up."""
 
     async def send(self, blocks: list[bytes]) -> int:
-        """Write blocks, clear the list, and wait until the socket is writable. Returns the number of complete blocks.
+        """Write as many blocks as the client accepts, and return how many were written completely.
 
-        The next call must begin with the first block that was not written completely. Raises ConnectionError if the
-        client has disconnected, or if a partly written block has changed. The client then reconnects and resumes.
+        Clears `blocks`, and waits until the socket is writable before returning. The next call must begin with the
+        first block that was not written completely. Raises ConnectionError if the client has disconnected, or if a
+        partly written block has changed. The client then reconnects and resumes.
         """
         if self._checksum is not None and not (blocks and zlib.crc32(blocks[0]) == self._checksum):
             self.require_whole()
@@ -61,19 +63,25 @@ class LiveWriter:
         return sent
 
     async def interject(self, text: bytes) -> None:
-        """Write something short between two blocks, unless the client is not reading or a block is incomplete."""
+        """Write a short `text` between blocks. Does nothing if the socket is full or a block is partly written."""
         if not (self._offset or self._connection.writing_paused):
             await self._write(text)
 
     def require_whole(self) -> None:
-        """If a block is incomplete, abort the connection so that the client discards it. Raises ConnectionError."""
+        """Abort the connection and raise ConnectionError if a block is only partly written.
+
+        The abort makes the client discard the partial block.
+        """
         if self._offset:
             if self._request.transport is not None:
                 self._request.transport.abort()
             raise ConnectionResetError("an event was sent only in part")
 
     async def _hold(self, size: int) -> bool:
-        """Wait briefly for the socket if the blocks fit into the budget. Returns whether the socket is writable."""
+        """Wait briefly for the socket if the budget allows keeping the blocks.
+
+        Return whether the socket is writable.
+        """
         if self._budget.free > (0 if self._is_reading else self._budget.reserved):
             self._budget.free -= size
             try:

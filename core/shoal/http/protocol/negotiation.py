@@ -16,7 +16,7 @@ OPEN_METRICS: Final = "application/openmetrics-text"
 BINARY: Final = "application/octet-stream"
 
 PLAIN: Final = (JSON, CBOR)
-"""The media types of bodies, and of responses unless a route says otherwise. The first one is the default."""
+"""The default media types for request and response bodies, which a route may override. The first is preferred."""
 
 
 @lru_cache(maxsize=64)
@@ -37,7 +37,10 @@ def body_type(content_type: str | None, offers: tuple[str, ...] = PLAIN) -> str:
 
 @lru_cache(maxsize=256)
 def response_type(accept: str | None, offers: tuple[str, ...] = PLAIN) -> str:
-    """Returns the first of the `offers` that the Accept header ranks highest. Raises NotAcceptable."""
+    """Return the offer that the Accept header ranks highest, preferring earlier offers on a tie.
+
+    Raises NotAcceptable.
+    """
     if accept is None or accept.strip() in {"", "*/*"}:
         return offers[0]
     ranges = [_media_range(part) for part in accept.split(",") if part.strip()]

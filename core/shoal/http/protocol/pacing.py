@@ -1,6 +1,7 @@
-"""Sends large responses in parts, and limits how many bytes of them are in memory at once.
+"""Sends large responses in parts, and limits their total size in memory.
 
-Otherwise each client that reads slowly would keep its whole response in memory, and many such clients would exhaust it.
+Each client that reads slowly keeps its whole response in memory. Without a limit, many slow clients could exhaust the
+memory.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from shoal.errors import TooBusy
 from shoal.types import Limits
 
 LARGE_BYTES: Final = 64 * 1024
-"""Smaller responses are not counted, because the buffers of a connection are as large."""
+"""Responses up to this size are exempt from the memory budget, because a connection's buffers are just as large."""
 _PART_BYTES: Final = 128 * 1024
 _BUDGET_PAGES: Final = 4
 """How many pages of the largest size may be in memory at once."""
@@ -42,7 +43,7 @@ class Reservation:
 
 
 class ByteBudget:
-    """Limits the memory for the large responses of one server. If nothing is reserved, a response of any size fits."""
+    """The memory budget for a server's large responses. While the budget is unused, a response of any size fits."""
 
     def __init__(self, limits: Limits) -> None:
         self._whole = max(_BUDGET_PAGES * limits.page_bytes, 1)
@@ -63,7 +64,7 @@ class ByteBudget:
 
     @asynccontextmanager
     async def wait(self, size: int) -> AsyncIterator[Reservation]:
-        """Reserve memory for the next part of a response that has begun. Waits until it is free.
+        """Wait until `size` bytes are free, and reserve them for the next part of a response that has begun.
 
         The caller must not hold another reservation, or several responses could deadlock.
         """
@@ -82,15 +83,15 @@ class ByteBudget:
 
 
 class LiveBudget:
-    """The budget of a server's live responses. It is separate from `ByteBudget`, so neither can exhaust the other."""
+    """The memory budget for live responses. It is separate from `ByteBudget`, so neither kind can starve the other."""
 
     def __init__(self) -> None:
         self.free = _LIVE_BYTES
-        """The bytes left for events that wait for their clients. See shoal.http.protocol.live_writer."""
+        """The bytes still available for buffering unsent events. See shoal.http.protocol.live_writer."""
         self.reserved = _LIVE_BYTES // 2
-        """The bytes reserved for clients that are known to read, so that many stalled clients cannot slow them down."""
+        """The share of the budget kept for clients that are reading, so stalled clients cannot slow them down."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
-        """Limits how many tails read old events at once, which leaves reader threads to other requests."""
+        """Limits how many tails read old events at once, so that reader threads remain free for other requests."""
 
 
 class Paced(web.StreamResponse):

@@ -1,8 +1,8 @@
 """Parses query parameters and path segments strictly: a wrong value is refused, never adjusted.
 
-The parameters of a route are the fields of a struct, which also describes them in the OpenAPI document. Values arrive
-as text. They are converted to the type of their field by stricter rules than msgspec's own (`10` but not `1e1`, `true`
-but not `1`), and then the constraints of the struct are checked.
+A route's parameters are the fields of a struct, which also describes them in the OpenAPI document. Each value arrives
+as text, is converted to its field's type, and is then checked against the struct's constraints. The conversion is
+stricter than msgspec's: it accepts `10` but not `1e1`, and `true` but not `1`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ PageLimit = Annotated[
     int, Meta(ge=1, le=MAX_VERSION, description="The largest number of items in the response.")
 ]
 WITHOUT_DEFAULT: Final = "x-without-default"
-"""Marks the schema of a limit that has no default: leaving it out means that there is no limit."""
+"""A schema key for a `limit` parameter that has no default value. Omitting such a parameter means no limit."""
 ExpectedVersion = Annotated[
     int,
     Meta(
@@ -86,16 +86,16 @@ _TIME: Final = get_args(Time)[1]
 Since = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or later.")]
 Until = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or earlier.")]
 NO_NUL: Final = {"pattern": "^[^\\u0000]*$"}
-"""For the OpenAPI document only: text without NUL characters, which the code checks elsewhere."""
+"""A pattern that forbids NUL characters. It is only for the OpenAPI document; other code enforces the rule."""
 Text = Annotated[str, Meta(min_length=1, extra_json_schema=NO_NUL)]
 Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas.")]
 
 NO_EXACT_VERSION: Final = -3
-"""The only number between -4 and -1 that is not an expected version."""
+"""The only number from -4 to -1 that is not a valid expected version."""
 
 
 class NoQuery(msgspec.Struct, frozen=True):
-    """A route without parameters."""
+    """The query of a route that takes no parameters."""
 
 
 ReadConsistency = Annotated[
@@ -127,7 +127,7 @@ Q = TypeVar("Q", bound=msgspec.Struct)
 
 
 def parse(struct: type[Q], query: str) -> Q:
-    """The parameters of a raw query string. Raises InvalidRequest naming the parameter."""
+    """Parse a raw query string into `struct`. Raises InvalidRequest, which names the invalid parameter."""
     readers = _readers(struct)
     values: dict[str, Any] = {}
     for part in query.split("&") if query else ():
@@ -163,7 +163,7 @@ def unquote(raw: str, name: str) -> str:
 
 
 def whole(name: str, text: str) -> int:
-    """The whole number in `text`. Raises InvalidRequest."""
+    """Parse `text` as an integer. Raises InvalidRequest."""
     if _DIGITS.fullmatch(text) is None:
         raise InvalidRequest(f"{name} must be a whole number, not {text[:40]!r}", pointer=name)
     return int(text)
@@ -175,7 +175,7 @@ def with_plus(time: str | None) -> str | None:
 
 
 def time_bounds(query: msgspec.Struct) -> dict[str, str | None]:
-    """The given parameters of the type `Time`, by their names."""
+    """Map the name of each `Time` parameter that is set in `query` to its value."""
     fields = _time_fields(type(query))
     return {name: with_plus(time) for name, field in fields if (time := getattr(query, field)) is not None}
 
@@ -216,7 +216,7 @@ def _missing(name: str, inside: str, subject: str) -> str:
 
 
 def refusal(error: msgspec.ValidationError, shape: Any, subject: str = "") -> InvalidRequest:
-    """Like `invalid`, but for a wrong enum value in `shape` the message also lists the allowed values."""
+    """Like `invalid`, but if an enum field of `shape` has a wrong value, also list the allowed values."""
     refused = invalid(error, subject)
     info = inspect.type_info(shape)
     if "enum value" not in refused.detail or not isinstance(info, inspect.StructType):

@@ -1,6 +1,7 @@
 """Preconditions of a request: `If-Match`, `If-None-Match` (RFC 9110, 13.1) and `expected_version`.
 
-A route that does not support a precondition refuses it. Ignoring it would do what the client wanted to prevent.
+A route refuses a request with a precondition that it does not support. Ignoring the precondition could perform the very
+action that the client wanted to prevent.
 """
 
 from __future__ import annotations
@@ -28,11 +29,11 @@ _UNSUPPORTED: Final = {
     "Content-Range": "partial updates are not supported; send the whole body",
     "Idempotency-Key": "it is not supported by this release; give each event an id to make retries safe",
 }
-"""Headers that are refused unless a route declares them, and what to do instead. Reads ignore them."""
+"""Maps each unsupported header to advice for the client. A write refuses these unless its route declares them."""
 
 
 def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
-    """Refuse preconditions that the route does not support; `honoured` lists those it does. Raises InvalidRequest."""
+    """Raise InvalidRequest if the request has a precondition header that is not listed in `honoured`."""
     headers, reads = request.headers, request.method in READS
     if not reads:
         for name, remedy in _UNSUPPORTED.items():
@@ -42,7 +43,7 @@ def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
         if name not in headers or name in honoured:
             continue
         if reads and name == NONE_MATCH and headers[name].strip() != "*":
-            continue  # a response without an ETag matches none of those given
+            continue  # Safe to ignore: the response has no ETag, so it cannot match the client's ETags.
         raise InvalidRequest(
             f"{name} is refused because this resource has no ETag: leave it out, or see /openapi.json for alternatives",
             pointer=name,
@@ -55,12 +56,15 @@ def given(request: web.BaseRequest) -> bool:
 
 
 def status_of(request: web.BaseRequest, error: ShoalError) -> int | None:
-    """412 if a precondition in a header has failed; None for all other errors."""
+    """Return 412 if `error` is the failure of a precondition header, and None for all other errors."""
     return _PRECONDITION_FAILED if isinstance(error, WrongExpectedVersion) and given(request) else None
 
 
 def expected_by_header(call: Call) -> int | None:
-    """The expected version that `If-Match` or `If-None-Match` gives for a write. Raises InvalidRequest."""
+    """Return the expected version that `If-Match` or `If-None-Match` sets for a write, or None.
+
+    Raises InvalidRequest.
+    """
     if not given(call.request):
         return None
     none_match = call.header(NONE_MATCH)
@@ -86,10 +90,10 @@ def _matched(call: Call) -> int | None:
 
 
 def page_headers(version: int) -> dict[str, str]:
-    """The headers of a stream's page: its version as the ETag, and a directive that forbids caching.
+    """Return the headers for a page of a stream: the stream's version as the ETag, and `Cache-Control: no-store`.
 
-    The version shows whether anything was appended. It stays the same when old events are removed or their times are
-    corrected, so a cache that revalidated with the version would continue to serve a stale page.
+    Caching is forbidden because the version changes only on an append. The version stays the same when old events are
+    removed or their times are corrected, so a cache that revalidated by ETag would keep serving a stale page.
     """
     return {"ETag": f'"{version}"', "Cache-Control": "no-store"}
 
@@ -111,7 +115,10 @@ def is_known(call: Call, version: int) -> bool:
 
 
 def one_expectation(*sources: int | UnsetType | None) -> int:
-    """The expected version, which at most one of query, body and header may give. Raises InvalidRequest."""
+    """Return the one expected version among `sources` (query, body, header), or ANY_VERSION if there is none.
+
+    Raises InvalidRequest if the version is invalid or is given more than once.
+    """
     named = [version for version in sources if version is not None and version is not UNSET]
     if len(named) > 1:
         raise InvalidRequest(
@@ -122,7 +129,7 @@ def one_expectation(*sources: int | UnsetType | None) -> int:
 
 
 def known_version(version: int, pointer: str) -> int:
-    """The expected version. Raises InvalidRequest for -3, which has no meaning."""
+    """Return `version` unchanged. Raises InvalidRequest for -3, which is not a valid expected version."""
     if version == params.NO_EXACT_VERSION:
         raise InvalidRequest(
             "the expected version -3 is not valid; the special values are -1, -2 and -4", pointer=pointer

@@ -55,7 +55,7 @@ STATUS: Final[dict[str, int]] = {
     "outcome-unknown": 503,
     "disk-full": 507,
 }
-"""The status by error code. `wrong-expected-version` becomes 412 if the version was given as a header."""
+"""Maps error codes to HTTP statuses. `wrong-expected-version` becomes 412 if a header gave the expected version."""
 
 RETRY_AFTER_S: Final = 1
 
@@ -89,7 +89,7 @@ class SlowBody(errors.InvalidRequest):
 
 
 def status_of(error: ShoalError) -> int:
-    """The status of an error: 500 for an error that is missing from the table, which is a bug."""
+    """Return the HTTP status for an error. A code that is missing from `STATUS` is a bug, and yields 500."""
     if isinstance(error, MethodNotAllowed):
         return 405
     if isinstance(error, SlowBody):
@@ -98,7 +98,7 @@ def status_of(error: ShoalError) -> int:
 
 
 def document(error: ShoalError, status: int | None = None) -> dict[str, Any]:
-    """The problem document of an error, including every fact that has a value."""
+    """Return the problem document for an error, including each non-empty entry of `error.facts`."""
     facts = {name: value for name, value in error.facts.items() if value not in (None, "")}
     return facts | {
         "type": TYPE_PREFIX + error.code,
@@ -112,7 +112,7 @@ def document(error: ShoalError, status: int | None = None) -> dict[str, Any]:
 
 
 def encode(error: ShoalError, status: int | None = None) -> bytes:
-    """The problem document as JSON. Facts that JSON cannot express are written as their `repr`."""
+    """Encode the problem document as JSON. Values that JSON cannot express are written as their `repr`."""
     return msgspec.json.encode(document(error, status), enc_hook=repr)
 
 

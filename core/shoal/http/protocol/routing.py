@@ -1,7 +1,7 @@
-"""Declares routes and finds the one for a request.
+"""Declares routes and finds the route for a request.
 
-A declaration has the path, required role, parameters, body, responses and errors of a route. Dispatching, validation
-and the OpenAPI document all use it. Paths are matched before percent-decoding, so that an id may contain `%2F`.
+A `Route` declares a path, the required role, parameters, body, responses and errors. Dispatching, validation and the
+OpenAPI document all use that declaration. Paths are matched before percent-decoding, so that an id may contain `%2F`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SLASH_HINT: Final = "; a slash in an id is written %2F"
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """A successful response: its description, the type of its body (None: no body), its media types and headers."""
+    """Describes a successful response. `meaning` is its description, and `body` is its body type or None."""
 
     meaning: str
     body: Any = None
@@ -50,19 +50,19 @@ class Body:
 
 @dataclass(frozen=True, slots=True)
 class Route(Generic[Q]):
-    """One method of one path.
+    """The declaration of one HTTP method on one path.
 
     - `role`: the role that the token needs; None if no token is needed.
     - `of_store`: the route belongs to a store. It is served below `/v1` for the store `main`, and below
       `/v1/stores/{store}` for any store.
-    - `all_streams`: a token that is limited to some streams may not use the route.
-    - `by_leader`: other nodes forward the request to the leader.
-    - `explain_refusal`: gets the body of a forwarded request that the leader refused with 400. It may raise a clearer
-      error, because a leader with an older release does not know new fields.
+    - `all_streams`: the route requires a token for all streams.
+    - `by_leader`: only the leader handles the request; other nodes forward it.
+    - `explain_refusal`: called with the request body when the leader refuses a forwarded request with 400. It may raise
+      a clearer error, because a leader on an older release does not recognise new fields.
     - `offers`: the media types to negotiate before the handler runs, so that a request has no effect if the client
       would not accept the response. It is empty if the response has only one media type and is not live.
     - `varies`: the response depends on the header `Accept`.
-    - `names_store`: the path contains the name of a store, or means `main`.
+    - `names_store`: the path refers to a store, either by name or implicitly to `main`.
     """
 
     method: str
@@ -104,7 +104,7 @@ class RouteTable(Protocol):
 
 @dataclass(slots=True)
 class _PathNode:
-    """A node in the tree of path segments, with the routes whose path ends here, by method."""
+    """A node in the tree of path segments. `routes` maps each method to the route whose path ends at this node."""
 
     literals: dict[str, _PathNode] = field(default_factory=dict)
     parameter: tuple[str, _PathNode] | None = None
@@ -120,7 +120,7 @@ class _PathNode:
 
 
 class Router:
-    """Finds the route for a method and a raw path. HEAD uses the route of GET if it has none of its own."""
+    """Finds the route for a method and a raw path. HEAD falls back to the GET route of the same path."""
 
     def __init__(self, routes: Iterable[Route[Any]]) -> None:
         self._root = _PathNode()
@@ -138,7 +138,10 @@ class Router:
         return node
 
     def find(self, method: str, path: str) -> tuple[Route[Any], dict[str, str]]:
-        """The route, and its path parameters, still percent-encoded. Raises NotFound, MethodNotAllowed."""
+        """Return the route and its path parameters, which are still percent-encoded.
+
+        Raises NotFound, MethodNotAllowed.
+        """
         node = self._root
         parameters: dict[str, str] = {}
         for segment in path.split("/")[1:]:
@@ -164,7 +167,7 @@ def _not_found(path: str, parameters: Mapping[str, str]) -> NotFound:
 
 
 def _slash_hint(path: str, parameters: Mapping[str, str]) -> str:
-    """Returns a hint if the path continues after an id, because the id may contain an unescaped slash."""
+    """Return a hint about escaping slashes if the path continues after a stream or event id, and "" otherwise."""
     ids = (
         f"/{kind}s/{parameters[f'{kind}_id']}/" for kind in ("stream", "event") if f"{kind}_id" in parameters
     )

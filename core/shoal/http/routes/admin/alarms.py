@@ -1,4 +1,4 @@
-"""Routes of alarms. The leader handles all of them, because it evaluates the alarms and sends their notifications."""
+"""The alarm routes. The leader handles them all, because only the leader evaluates alarms and sends notifications."""
 
 from __future__ import annotations
 
@@ -26,14 +26,17 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _explain_refusal(call: Call, body: bytes) -> None:
-    """A leader with an older release reports the fields of a later feature level only as unknown."""
+    """Raise a clear error if the rule uses fields that need a feature level that is not yet confirmed.
+
+    A leader on an older release would only report those fields as unknown.
+    """
     if call.context.node.feature_level.status().confirmed < SEPARATE_ALARMS:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
         check_level_2(rule.condition)
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Return an alarm, and what it fires for."""
+    """Respond with an alarm, including what it is currently firing for."""
     alarms = await _alarms(call)
     return call.respond_with_data(alarms.get(call.ids["name"]).view())
 
@@ -62,7 +65,8 @@ async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
 async def _alarms(call: Call) -> StoreAlarms:
     if call.context.alarms is None:
         raise NotFound("this server has no alarms: only shoald evaluates them")
-    await call.store.read_barrier(None)  # a leader that is cut off must not report that nothing fires
+    # A partitioned leader must not report stale state, such as that no alarm is firing.
+    await call.store.read_barrier(None)
     return await call.context.alarms.of(call.store_name)
 
 

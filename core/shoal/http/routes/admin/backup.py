@@ -18,7 +18,7 @@ from shoal.http.protocol.routing import Response, Route
 
 
 class BackupQuery(msgspec.Struct, frozen=True):
-    """Returns a full backup, or with `since` only what is newer than an earlier backup."""
+    """Returns a full backup. With `since`, returns only the data that is newer than that earlier backup."""
 
     since: (
         Annotated[
@@ -41,7 +41,7 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     maker = call.context.backups
     if maker is None:
         raise Unavailable("this node keeps nothing in files, so there is nothing to back up")
-    # All stores share one log, so it is enough to wait for one of them.
+    # All stores share one Raft log, so a read barrier on one store covers them all.
     for store in islice(call.context.node.stores.values(), 1):
         await store.read_barrier(query.consistency)
     response = call.in_parts(negotiation.BINARY, headers={"Cache-Control": "no-store"})

@@ -38,7 +38,7 @@ class MemberRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Transfer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The member that becomes the leader. Without `node_id`, the one that is most up to date."""
+    """The member to make the leader. If `node_id` is omitted, the most up-to-date member is chosen."""
 
     node_id: _Name | None = None
 
@@ -46,8 +46,8 @@ class Transfer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Recover(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The node id and cluster id, which confirm that the request is meant for this node.
 
-    Use this only when a majority of the nodes is destroyed. Events that only those nodes had are lost, and those nodes
-    must never run again with their data.
+    Recover only when a majority of the nodes is destroyed. Events that were stored only on the destroyed nodes are
+    lost, and those nodes must never run again with their old data.
     """
 
     node_id: _Name
@@ -77,7 +77,7 @@ class ClusterMember(msgspec.Struct, frozen=True):
 
 
 class Quorum(msgspec.Struct, frozen=True):
-    """`size` voters must be alive for appends to succeed, and `alive` of them are.
+    """The state of the quorum. `size` is how many voters an append needs, and `alive` is how many voters are alive.
 
     `margin` is the number of further voters that may fail. If it is negative, the cluster cannot store events.
     """
@@ -99,8 +99,9 @@ class Cluster(msgspec.Struct, frozen=True):
     """The cluster, as the responding node sees it.
 
     `met` lists discovered nodes that are not members. `removed` is true if this node is no longer a member. `status`
-    describes what is wrong with the node, or is empty. `conflict` describes nodes that have the same identity (because
-    a memory card was copied) or that run on different hardware than before, and says what to do.
+    describes what is wrong with the node, or is empty. `conflict` describes an identity conflict and how to resolve it.
+    A conflict arises when a copied memory card gives two nodes the same identity, or when a node has moved to different
+    hardware.
     """
 
     cluster_id: str
@@ -146,7 +147,7 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def transfer_leader(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Make another member the leader: the one that is named, or the one that is most up to date."""
+    """Transfer leadership to the named member, or by default to the most up-to-date member."""
     sent = await call.decoded(Transfer, call.context.limits)
     await call.context.cluster.members.transfer(sent.node_id)
     return _view(call)
@@ -167,14 +168,14 @@ async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Accept a member that runs on other hardware than before. The old board must never run again with its data."""
+    """Approve the move of a member to different hardware. The old board must never run again with its old data."""
     sent = await call.decoded(MemberRequest, call.context.limits)
     await call.context.cluster.accept(sent.node_id)
     return _view(call)
 
 
 async def level(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Respond with the active feature level, and with what the latest one would change."""
+    """Respond with the active feature level, and the changes that activating the latest level would bring."""
     return call.respond(call.context.node.feature_level.status())
 
 

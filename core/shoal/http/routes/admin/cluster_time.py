@@ -1,4 +1,4 @@
-"""Routes that show the time on each node, and that set it on nodes without a time source."""
+"""Routes that show the time on each node, and that set the time on nodes without a time source."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ class SetTimeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class TimeOnBoard(msgspec.Struct, frozen=True):
-    """The time on a node, and where it comes from. For a node that does not respond, all fields but `id` are null.
+    """A node's current time and its source. If the node does not respond, all fields but `id` are null.
 
-    `source` is `ntp` (its clock is synchronised), `peer` (received from the node `known_by`), `told` (set by a
-    person), `held` (its clock was synchronised earlier), `rtc` (a hardware clock) or `unknown`. `ahead_ms` is the
-    difference from the responding node.
+    `source` is `ntp` (the node's clock is synchronised), `peer` (received from the node `known_by`), `told` (set by a
+    person), `held` (the clock was synchronised earlier), `rtc` (a hardware clock) or `unknown`. `ahead_ms` is how far
+    the node is ahead of the responding node.
     """
 
     id: str
@@ -44,9 +44,10 @@ class TimeOnBoard(msgspec.Struct, frozen=True):
 
 
 class EventsAhead(msgspec.Struct, frozen=True):
-    """Events of a store with times in the future, stored while a clock was wrong.
+    """A store's events whose timestamps are in the future, because they were stored while a clock was wrong.
 
-    `from_position` and `to_position` are the first and the last of them, and `until` is the time of the last.
+    `from_position` and `to_position` are the positions of the first and the last such event. `until` is the time of the
+    last such event.
     """
 
     store: str
@@ -70,7 +71,7 @@ class ClusterTime(msgspec.Struct, frozen=True):
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Respond with the time on each node, and where it comes from."""
+    """Respond with each node's time and time source."""
     return call.respond(await _view(call))
 
 

@@ -28,7 +28,11 @@ class Rights(msgspec.Struct, frozen=True):
 
 
 class BoardDetails(msgspec.Struct, frozen=True):
-    """`firmware` says whether `/v1/device` exists. `data_bytes` is the size of the journal and the databases."""
+    """The board's data size, disk wear and certificates.
+
+    `firmware` is true if the board runs shoal's firmware and so serves `/v1/device`. `data_bytes` is the size of the
+    journal and the databases.
+    """
 
     firmware: bool
     data_bytes: int
@@ -45,13 +49,13 @@ class LinesQuery(msgspec.Struct, frozen=True):
 
 
 class LogLines(msgspec.Struct, frozen=True):
-    """Up to 200 lines, the oldest first."""
+    """Up to 200 log lines, oldest first."""
 
     lines: list[LogLine]
 
 
 async def access(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Respond with what the token may do. On a node without tokens, everybody is an administrator."""
+    """Respond with the token's permissions. On a node without tokens, everybody is an administrator."""
     token = call.access.token
     if token is None:
         return call.respond(Rights("admin", (), None))
@@ -74,7 +78,7 @@ async def board(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def log(call: Call, query: LinesQuery) -> web.StreamResponse:
-    """Respond with the last lines of this process's log. If `after` is beyond the last line, all lines are sent."""
+    """Respond with the process's recent log lines. If `after` is beyond the last line, all retained lines are sent."""
     return call.respond(LogLines(call.context.diagnostics.log.after(query.after)))
 
 

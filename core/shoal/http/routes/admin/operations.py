@@ -24,7 +24,7 @@ from shoal.types import JSON, Limits
 
 
 class Readiness(msgspec.Struct, frozen=True):
-    """Succeeds if the node can serve requests, and if the conditions given here hold."""
+    """Succeeds if the node can serve requests and meets the conditions that the query parameters set."""
 
     leader: Annotated[bool, Meta(description="The node must be the leader.")] = False
     lag_ms: (
@@ -37,7 +37,7 @@ class Readiness(msgspec.Struct, frozen=True):
 
 
 class Alive(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The process is running. `peer_port` is the port for the other nodes of its cluster, if it is in one."""
+    """The process is running. On a cluster node, `peer_port` is the port on which it listens for other nodes."""
 
     status: str
     peer_port: int | None = None
@@ -53,7 +53,7 @@ class Ready(msgspec.Struct, frozen=True):
 
 
 class Info(msgspec.Struct, frozen=True):
-    """Versions, identity and limits of the node, its stores, and the nodes that it discovered on the network.
+    """The node's software versions, identity, limits and stores, and the peers discovered on the network.
 
     `stores` is empty for tokens that are limited to some streams.
     """
@@ -75,7 +75,7 @@ class VerificationProblem(msgspec.Struct, frozen=True):
 
 
 class Verification(msgspec.Struct, frozen=True):
-    """How much was checked, and the first thousand problems. `ok` is true if there are none."""
+    """The number of items checked, and the first thousand problems found. `ok` is true if there are no problems."""
 
     ok: bool
     stores: int
@@ -115,7 +115,7 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     await context.node.count_lags()
     render = partial(
         context.metrics.render,
-        context.stats(),  # read on the event loop, so that the values belong together
+        context.stats(),  # read on the event loop, so that the values are consistent
         open_metrics=call.media == negotiation.OPEN_METRICS,
         names=not call.access.patterns,
     )

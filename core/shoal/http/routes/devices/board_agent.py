@@ -1,4 +1,7 @@
-"""Routes that manage the board. `shoald` checks access and forwards to the agent, which has the same routes."""
+"""Routes that manage the board.
+
+`shoald` checks access and forwards each request to the board's agent, which serves the same routes.
+"""
 
 from __future__ import annotations
 

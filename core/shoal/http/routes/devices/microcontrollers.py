@@ -1,4 +1,7 @@
-"""Routes for microcontrollers, which sign their requests instead of sending a token, and for their administrators."""
+"""Routes that microcontrollers call, and routes that administer microcontrollers.
+
+A microcontroller signs its requests instead of sending a token.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,8 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     """Register a device, or change its target and streams."""
     name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration, call.context.limits)
-    _check_name(wanted.target, "/target")  # the schema's pattern accepts a trailing line break
+    # Check again, because the schema's pattern accepts a trailing line break.
+    _check_name(wanted.target, "/target")
     fleet = await _current_fleet(call)
     await fleet.registry.register(name, wanted)
     return call.respond(await fleet.view(name, await fleet.registry.get(name)))
@@ -111,7 +115,7 @@ def _fleet(call: Call) -> Fleet:
 
 
 async def _current_fleet(call: Call) -> Fleet:
-    await call.store.read_barrier(None)  # a leader that is cut off must not serve a stale registry
+    await call.store.read_barrier(None)  # a partitioned leader must not serve a stale registry
     return _fleet(call)
 
 

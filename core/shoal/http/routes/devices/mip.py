@@ -22,7 +22,7 @@ _PACKAGE: Final = "shoal_mp"
 
 
 async def package(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Respond with the list of files. Their URLs are relative to that of the list."""
+    """Respond with the package's file list. Each file's URL is relative to the URL of the list."""
     urls = [(f"{_PACKAGE}/{name}", name) for name in await asyncio.to_thread(_sources)]
     return call.respond({"v": 1, "version": shoal.__version__, "urls": urls})
 

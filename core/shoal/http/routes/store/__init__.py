@@ -1,4 +1,4 @@
 """The routes of one store: streams, events, snapshots, retention and subscriptions.
 
-They exist below `/v1` for the default store and below `/v1/stores/NAME` permanentlyy store.
+They are served below `/v1` for the default store, and below `/v1/stores/NAME` for any store.
 """

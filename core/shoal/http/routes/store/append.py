@@ -1,7 +1,7 @@
 """Routes that append events to one stream, or to several at once.
 
-This is the hottest path. `check_json` validates the body in one pass, a typed decoder leaves the payloads as the
-bytes that were sent, and the journal stores these bytes.
+This is the server's hottest path. `check_json` validates the body in one pass. A typed decoder then extracts each
+payload as raw bytes, and the journal stores those bytes unchanged.
 """
 
 from __future__ import annotations
@@ -58,7 +58,10 @@ E = TypeVar("E")
 """The type of an event in a request: SentEvent in JSON, SentValue in CBOR."""
 
 _ARRAY_DEPTH: Final = 2
-"""The nesting depth of a payload in `[event]`. `{"events": [event]}` adds one level, and `/append` adds three."""
+"""How many JSON levels surround a payload in the body `[event]`.
+
+The body `{"events": [event]}` has one more level, and the body of `/append` has three more.
+"""
 
 _CONFLICTS: Final = (
     WrongExpectedVersion,
@@ -110,7 +113,7 @@ class SentValue(msgspec.Struct, frozen=True, forbid_unknown_fields=True, gc=Fals
 
 
 class SentEvents(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=True):
-    """Events to append to a stream, if it is at `expected_version`."""
+    """Events to append to a stream. The append succeeds only if the stream is at `expected_version`."""
 
     events: list[E]
     expected_version: ExpectedVersion | UnsetType = UNSET
@@ -126,7 +129,7 @@ class SentCondition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentWrite(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=True):
-    """Events to append to one of the streams, if it is at `expected_version`."""
+    """One stream's part of a multi-stream append. The stream must be at `expected_version`."""
 
     stream_id: Text
     events: list[E]
@@ -143,9 +146,9 @@ class SentWrites(msgspec.Struct, Generic[E], frozen=True, forbid_unknown_fields=
 
 
 class AppendQuery(msgspec.Struct, frozen=True):
-    """Appends the events of the body to the stream, which is created if it does not exist.
+    """Appends the events in the request body to the stream, which is created if it does not exist.
 
-    The expected version can be given here, in the body, or in a header, but only once.
+    The expected version can be given in the query, the body or a header, but only in one of them.
     """
 
     expected_version: ExpectedVersion | None = None
@@ -154,7 +157,7 @@ class AppendQuery(msgspec.Struct, frozen=True):
 
 
 class AppendManyQuery(msgspec.Struct, frozen=True):
-    """Appends the writes of the body. `skip_known` can be given here or in the body."""
+    """Appends events to several streams at once. `skip_known` can be given in the query or in the body."""
 
     skip_known: SkipKnown | None = None
 
@@ -167,7 +170,7 @@ _Writes = SentWrites[SentEvent] | SentWrites[SentValue]
 
 
 async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
-    """Append either all events of the body or none."""
+    """Append the events in the request body atomically."""
     context, stream_id = call.context, call.stream_id
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
@@ -234,7 +237,7 @@ async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
 def _events(
     raw: bytes, content_type: str | None, limits: Limits, ids: EventIds
 ) -> tuple[list[ProposedEvent], SentEvents[Any]]:
-    """The validated events of a body, and the whole decoded body."""
+    """Decode and validate an append's body. Return its events, and the whole decoded body."""
     sent, pointer = _read_events(raw, content_type, limits)
     return _propose_all(sent.events, limits, ids, pointer), sent
 
@@ -242,7 +245,10 @@ def _events(
 def _writes(
     raw: bytes, content_type: str | None, limits: Limits, ids: EventIds, access: Access
 ) -> tuple[list[Write], Condition | None, list[int | None], bool | None]:
-    """The validated writes of a body, its condition, each write's `reuse_ids`, and `skip_known`. Raises Forbidden."""
+    """Decode and validate the body of a multi-stream append. Raises Forbidden.
+
+    Returns the writes, the condition, each write's `reuse_ids`, and `skip_known`.
+    """
     sent = _read_writes(raw, content_type, limits)
     _check_writes(sent, limits, access)
     writes = [_write(write, limits, ids, f"/writes/{index}") for index, write in enumerate(_parts(sent))]
@@ -255,7 +261,7 @@ def _writes(
 
 
 def _read_events(raw: bytes, content_type: str | None, limits: Limits) -> tuple[SentEvents[Any], str]:
-    """Decode a body that is an object or a list of events. Also returns the JSON pointer to the events."""
+    """Decode a body that is either an object or a bare list of events. Also return the JSON pointer to the events."""
     if negotiation.body_type(content_type) == CBOR:
         value = decode_cbor(raw, bodies.deeper(limits, _ARRAY_DEPTH + 1))
         if isinstance(value, list):
@@ -284,11 +290,11 @@ def _read_writes(raw: bytes, content_type: str | None, limits: Limits) -> _Write
 
 
 def _refuse_oversized(raw: bytes, shape: Any, limits: Limits) -> None:
-    """Refuse an event that is too large before the whole body is validated, which takes ten times as long."""
+    """Raise BodyTooLarge for an oversized event, without the full validation, which takes ten times as long."""
     try:
         sent = msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        return  # the full validation reports what is wrong with it
+        return  # the full validation will report the error
     if isinstance(sent, SentWrites):
         parts = [(f"/writes/{index}/events", write.events) for index, write in enumerate(sent.writes)]
     else:
@@ -323,7 +329,7 @@ def _check_writes(sent: _Writes, limits: Limits, access: Access) -> None:
 
 
 def _propose_all(sent: _Sent, limits: Limits, ids: EventIds, pointer: str) -> list[ProposedEvent]:
-    """The validated events. In errors, the JSON pointer begins with `pointer` and the index of the event."""
+    """Validate and return the events. An error's JSON pointer is prefixed with `pointer` and the event's index."""
     check_event_count(len(sent), limits, pointer)
     proposed: list[ProposedEvent] = []
     try:
@@ -357,7 +363,7 @@ def _propose(sent: SentEvent | SentValue, new_id: bytes, limits: Limits) -> Prop
 
 
 def _new_event(sent: SentEvent | SentValue) -> NewEvent:
-    """The slower path, for binary payloads and CBOR. JSON values keep the bytes that were sent."""
+    """Convert an event on the slow path, used for binary payloads and CBOR. JSON values keep their original bytes."""
     data, metadata, declared = sent.data, sent.metadata, sent.data_content_type
     if isinstance(metadata, Raw):
         raw = bodies.sent_metadata(metadata)

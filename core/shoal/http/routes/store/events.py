@@ -54,20 +54,20 @@ class QueryRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class EventById(ReadQuery, frozen=True, kw_only=True):
-    """`stream` is needed only if several streams have an event with this id."""
+    """Finds an event by its id. `stream` is needed only if several streams have an event with that id."""
 
     stream: Text | None = None
 
 
 class Item(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Matches events that have one of `types` and all of `tags`. An empty list matches every event."""
+    """Matches events that have one of `types` and all of `tags`. An empty list imposes no restriction."""
 
     types: list[Text] = []
     tags: list[Text] = []
 
 
 class QueryItems(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Selects the events that at least one of `items` matches."""
+    """Selects the events that match at least one of `items`."""
 
     items: Annotated[list[Item], Meta(min_length=1)]
 
@@ -108,7 +108,7 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
 
 
 def _confined(call: Call, selection: EventFilter) -> EventFilter:
-    """The selection, limited to the streams that the token grants. Raises Forbidden, InvalidRequest."""
+    """Return `selection` restricted to the streams that the token grants. Raises Forbidden, InvalidRequest."""
     access = call.access
     pattern = access.confine(selection.stream_pattern)
     system = selection.system or access.names_system(pattern)

@@ -36,13 +36,13 @@ class PolicyList(msgspec.Struct, frozen=True):
 
 
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Create or replace a policy. The response says what it will remove, and which policies it overrules."""
+    """Create or replace a policy. The response says what the policy will remove and which policies it overrules."""
     sent = await call.decoded(SentPolicy, call.context.limits)
     return call.respond(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
 
 
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
-    """Respond with a policy, and what it would remove now."""
+    """Respond with a policy, including what the policy would remove now."""
     return call.respond_with_data(await call.store.retention.get(call.ids["name"]))
 
 

@@ -1,4 +1,4 @@
-"""The routes that remove the oldest events: of one stream, or of all that a pattern matches."""
+"""Routes that remove the oldest events of one stream, or of all streams that match a pattern."""
 
 from __future__ import annotations
 
@@ -27,15 +27,16 @@ _Before = Annotated[
 EVENTS_AT_ONCE: Final = 100_000
 """The maximum number of events that one request removes from many streams, so that the request does not time out."""
 HIDDEN: Final = "(subscriptions that the token may not use)"
-"""Replaces hidden subscription names in `held_by`, so that the response still explains why events were kept."""
+"""The placeholder in `held_by` for subscriptions that the token may not use. It still shows why events were kept."""
 
 
 class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Which of a stream's oldest events to remove: those before a version, before a time, or all but the last ones.
+    """Selects the oldest events of a stream for removal.
 
-    If several of these are given, an event is removed only if all of them allow it. The last event of a stream is never
-    removed. Unless `require_snapshot` is false, a snapshot must include the removed events. With a `limit`, only that
-    many events are removed, and the response says how many are `left`.
+    `before_version` and `before` remove the events before a version or a time. `keep_versions` removes all but that
+    many of the newest events. If several of these are given, an event is removed only if it meets all of them. The last
+    event of a stream is never removed. Unless `require_snapshot` is false, a snapshot must cover the removed events.
+    With a `limit`, only that many events are removed, and the response says how many are `left`.
     """
 
     before_version: Version | None = None
@@ -89,7 +90,7 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
 
 
 async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Scavenged]:
-    """Replace the subscriptions in `held_by` that the token may not use with a single `HIDDEN`."""
+    """In each `held_by`, replace the names of subscriptions that the token may not use with a single `HIDDEN`."""
     if not call.access.patterns or not any(each.held_by for each in results):
         return results
     own = await own_names(call)

@@ -1,4 +1,4 @@
-"""Routes that search inside events: for a numeric field over time, and for an id in the metadata."""
+"""Routes that read a numeric field as a time series, and that find events by an id in their metadata."""
 
 from __future__ import annotations
 
@@ -32,11 +32,10 @@ PointLimit = Annotated[
 
 
 class SeriesRead(ReadQuery, frozen=True, kw_only=True):
-    """Groups the numbers in `field` by intervals of time. At least one of `type` and `stream` is needed.
+    """Groups the numbers in `field` into time intervals. At least one of `type` and `stream` is required.
 
-    `true` and `false` count as 1 and 0, and a decimal number in a string as that number.
-
-    `from` and `until` default to the times of the first and the last event. For events that summarise several values,
+    `true` and `false` are read as 1 and 0, and a string that contains a decimal number is read as that number. `from`
+    and `until` default to the times of the first and the last event. For events that summarise several values,
     `min_field` and `max_field` name the fields with the minimum and the maximum.
     """
 
@@ -51,7 +50,10 @@ class SeriesRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class SeriesPoint(msgspec.Struct, frozen=True):
-    """The values of the `count` events in one interval. It starts at `time`, or `epoch_us` in microseconds."""
+    """The minimum, maximum and last value of the `count` events in one interval.
+
+    `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970.
+    """
 
     time: str
     epoch_us: int
@@ -64,8 +66,9 @@ class SeriesPoint(msgspec.Struct, frozen=True):
 class SeriesPoints(msgspec.Struct, frozen=True):
     """The intervals that have values. If `sampled` is true, there were too many events, and only a sample was read.
 
-    If no event in the range has a number in the field, `events_without_value` is the number of events, and
-    `numeric_fields` lists some numeric fields of the last event. Both are left out if the range has no events.
+    Two more fields appear if the range has events, but none of them has a number in the requested field.
+    `events_without_value` is then the number of events, and `numeric_fields` lists some numeric fields of the last
+    event.
     """
 
     points: list[SeriesPoint]
@@ -76,9 +79,9 @@ class SeriesPoints(msgspec.Struct, frozen=True):
 
 
 class RelatedRead(ReadQuery, frozen=True, kw_only=True):
-    """Returns the events whose metadata has this `correlation_id` or this `causation_id`. Exactly one is needed.
+    """Returns the events whose metadata has the given `correlation_id` or `causation_id`. Give exactly one of the two.
 
-    A page searches a limited number of positions, so it may be empty before the end.
+    Each page scans a limited number of positions, so a page may be empty even though more results follow.
     """
 
     correlation_id: Text | None = None
@@ -122,7 +125,7 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
 
 
 async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
-    """Respond with a page of the events that have an id in their metadata."""
+    """Respond with a page of the events that have the given correlation id or causation id."""
     ids = {"correlation_id": query.correlation_id, "causation_id": query.causation_id}
     given = [Relation(key, value) for key, value in ids.items() if value is not None]
     if len(given) != 1:

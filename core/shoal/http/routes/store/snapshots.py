@@ -54,7 +54,7 @@ async def save(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _payloads(raw: bytes, content_type: str | None, limits: Limits) -> _Payloads:
-    """The parts of a body as they are stored: state, its content type, metadata, its content type."""
+    """Return the body in its stored form: (state, state's content type, metadata, metadata's content type)."""
     deeper = bodies.deeper(limits, 1)
     if body_type(content_type) == CBOR:
         state = bodies.decode(raw, content_type, SentState, deeper)

@@ -42,7 +42,7 @@ _NOT_MODIFIED: Final = Response(
 class StreamRead(ReadQuery, frozen=True, kw_only=True):
     """Returns a page of the stream's events, beginning at the version `from`.
 
-    Without `from`, it begins at the first event, or at the last one if `direction` is `backward`.
+    Without `from`, the page begins at the first event, or at the last event if `direction` is `backward`.
     """
 
     from_: Version | None = msgspec.field(name="from", default=None)
@@ -53,7 +53,7 @@ class StreamRead(ReadQuery, frozen=True, kw_only=True):
 
 
 class VersionAt(ReadQuery, frozen=True, kw_only=True):
-    """The time to look up."""
+    """Finds the version that the stream had at the time `at`."""
 
     at: Time
 
@@ -73,10 +73,10 @@ class StreamListing(ReadQuery, frozen=True, kw_only=True):
 
 
 class Deletion(msgspec.Struct, frozen=True, kw_only=True):
-    """Deletes all events of the stream. A later append creates it again and continues its version numbers.
+    """Deletes all events of the stream. A later append recreates the stream and continues its version numbers.
 
-    With `hard`, the stream is deleted permanently and can never be appended to. The expected version can be given
-    here or in a header.
+    With `hard`, the stream is deleted permanently and can never be appended to. The expected version can be given in
+    the query or in a header.
     """
 
     hard: bool = False
@@ -98,15 +98,15 @@ class Folding(ReadQuery, frozen=True, kw_only=True):
 
 
 async def read(call: Call, query: StreamRead) -> web.StreamResponse:
-    """Respond with a page as one document, with NDJSON, or with a live tail, depending on `Accept`."""
+    """Respond with a single page, an NDJSON stream or a live tail, depending on `Accept`."""
     resumed = await sse.last_event_id(call)
     since, until = with_plus(query.since), with_plus(query.until)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         preconditions.check_known(call.request, ())  # a live response has no ETag
-        # A stream that does not exist yet may be tailed. One that was deleted permanently is refused here, while the
-        # response can still have an error status.
-        with suppress(StreamNotFound):  # starts after the last version, so no event is read
+        # A stream that does not exist yet may be tailed. A permanently deleted stream is refused now, while an error
+        # can still set the HTTP status.
+        with suppress(StreamNotFound):  # the read starts after the last version, so it loads no event
             await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
         return await sse.tail_stream(call, selection, query.from_ or 0, resumed)
@@ -132,7 +132,10 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
 
 
 async def _not_modified(call: Call) -> web.Response | None:
-    """Returns 304 if the client has the current version, or None. Raises WrongExpectedVersion, InvalidRequest."""
+    """Return a 304 response if the client has the stream's current version, and None otherwise.
+
+    Raises WrongExpectedVersion, InvalidRequest.
+    """
     if not preconditions.given(call.request):
         return None
     version = await call.store.streams.get_version(call.stream_id, consistency="local")
@@ -164,13 +167,13 @@ async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
         return same
     version = await call.store.streams.get_version(call.stream_id, consistency="local")
     if version < 0:
-        # Raises the error that fits: the stream does not exist, or was deleted permanently.
+        # This read raises the appropriate error: StreamNotFound or StreamTombstoned.
         await call.store.streams.read_page(call.stream_id, None, 1, consistency="local")
     return web.Response(headers=_head_of(call, version))
 
 
 async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
-    """Streams and their versions."""
+    """Respond with a page of stream ids and their versions."""
     limit = call.page_limit(query.limit)
     page = await _own_streams(call, query, limit)
     headers = {}
@@ -188,7 +191,10 @@ async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
 
 
 async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsPage:
-    """A page of the streams that the token grants. Each of its patterns reads its own range of the index."""
+    """Return a page of the streams that the token grants.
+
+    If no single pattern covers those streams, the index is read once per token pattern and the results are merged.
+    """
     pattern, prefix = _listed(call, query), query.prefix or ""
     system = query.system or prefix.startswith("$") or call.access.names_system(pattern)
     read = partial(call.store.streams.list_page, prefix, after=query.after, count=limit, system=system)
@@ -203,7 +209,10 @@ async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsP
 
 
 def _listed(call: Call, query: StreamListing) -> str | None:
-    """The pattern of a listing, narrowed to the token's streams if one pattern can do that. Raises Forbidden."""
+    """Return the pattern for a listing, narrowed to the token's streams if a single pattern suffices.
+
+    Raises Forbidden.
+    """
     covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
     return covering or call.access.confine(query.pattern, "pattern")
 

@@ -1,6 +1,6 @@
-"""Routes of subscriptions: create and change them, deliver events, acknowledge them, and manage parked events.
+"""Routes that create and change subscriptions, deliver and acknowledge events, and manage parked events.
 
-A token that is limited to some streams may use subscriptions of the type `stream` to these streams, and no others.
+A token that is limited to some streams may use only subscriptions of the type `stream`, and only for those streams.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
         made, new = await call.store.subscriptions.create_or_find(call.subscription, sent.fields)
     except AlreadyExists as error:
         if call.access.patterns and call.subscription not in await own_names(call):
-            # The original error says which parts of the other subscription's definition differ.
+            # Replace the original error, which would reveal details of a subscription that the token may not use.
             raise AlreadyExists(
                 f"the name {call.subscription!r} belongs to a subscription that the token may not use: choose another",
                 subscription=call.subscription,
@@ -98,10 +98,10 @@ async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
-    """Lease events, or none if the server shuts down first. Raises the errors of `cancellation.run`."""
+    """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
     count = call.page_limit(sent.count)
 
-    # The check and the pull are in one coroutine, so that nothing can change between them.
+    # The access check and the pull run in one coroutine, so that the subscription cannot change between them.
     async def pulled() -> list[Delivered]:
         return await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer)
 
@@ -124,7 +124,7 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
         if isinstance(response, Paced):
             await call.send(response)
     except (ConnectionError, TooBusy):
-        with suppress(ShoalError):  # then the events are delivered again when the leases expire
+        with suppress(ShoalError):  # If releasing fails, the events are redelivered when the leases expire.
             await call.store.subscriptions.give_back(call.subscription, leases)
         raise
     return response
@@ -134,13 +134,14 @@ async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
     """Push events to a consumer as they are stored, each with a lease."""
     bodies.check_consumer(query.consumer, call.context.limits, "consumer")
     subscriptions = await _own(call)
-    await subscriptions.get(call.subscription)  # raises NotFound while the response can still have a status
+    # Raise NotFound now, while an error can still set the HTTP status.
+    await subscriptions.get(call.subscription)
     pushed = subscriptions.push(call.subscription, query.consumer, query.prefetch, _check_of(call))
     return await sse.push(call, pushed)
 
 
 async def ack(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Acknowledge either all of the given events or none."""
+    """Acknowledge the given events atomically."""
     sent = await call.decoded(bodies.Acks, call.context.limits)
     sent.check(call.context.limits)
     return call.respond(Checkpoint(await _acked(call, sent)))
@@ -159,7 +160,7 @@ async def _acked(call: Call, sent: bodies.Acks) -> int:
 
 
 async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Retry, park or skip either all of the given events or none."""
+    """Retry, park or skip the given events atomically."""
     sent = await call.decoded(bodies.SentNack, call.context.limits)
     sent.check()
     checkpoint = await (await _own(call)).nack(
@@ -169,13 +170,13 @@ async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Renew either all of the given leases or none."""
+    """Renew the given leases atomically."""
     sent = await call.decoded(bodies.SentExtension, call.context.limits)
     return call.respond(Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
 
 
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Hold the request open while the consumer runs. If the connection closes early, the consumer is dead."""
+    """Hold the request open while the consumer runs. If the connection closes early, treat the consumer as dead."""
     sent = await call.decoded(bodies.SentKeepAlive, call.context.limits)
     bodies.check_consumer(sent.consumer, call.context.limits)
     attending = (await _own(call)).keep_alive(call.subscription, sent.consumer, sent.wait_ms)
@@ -207,7 +208,7 @@ async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
 
 
 async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
-    """Settle parked events without delivering them. Events that are being replayed are not affected."""
+    """Skip parked events without delivering them. Events that are being replayed are not affected."""
     if await call.body():
         raise InvalidRequest("a skip takes no body; name one event with ?position=", pointer="")
     skipped = await call.store.subscriptions.skip_parked(
@@ -217,7 +218,7 @@ async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
 
 
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Deliver events again from a position on."""
+    """Restart the subscription's delivery from the given position."""
     sent = await call.decoded(bodies.SentReset, call.context.limits)
     return call.respond(
         bodies.stored(await call.store.subscriptions.reset(call.subscription, sent.to, _check_of(call)))
@@ -250,16 +251,19 @@ def _check_own(access: Access, kind: str, selector: Any) -> None:
 
 
 def _check_of(call: Call) -> SubscriptionCheck | None:
-    """A check that raises Forbidden for subscriptions that the token may not use; None if it may use all."""
+    """Return a function that raises Forbidden for subscriptions that the token may not use.
+
+    Return None if the token is unrestricted.
+    """
     access = call.access
     return (lambda found: _check_own(access, found.type, found.selector)) if access.patterns else None
 
 
 async def _own(call: Call) -> LocalSubscriptions:
-    """The store's subscriptions, if the token may use the one that the path names. Raises Forbidden, NotFound.
+    """Check that the token may use the subscription in the path, and return the store's subscriptions.
 
     Call this right before using the subscription, after the whole body was read. Otherwise the subscription could be
-    deleted in between, and created again with a definition that the token does not grant.
+    deleted after the check, and recreated with a definition that the token does not grant. Raises Forbidden, NotFound.
     """
     subscriptions, check = call.store.subscriptions, _check_of(call)
     if check is not None:
@@ -287,7 +291,7 @@ def _route(
     *,
     by_leader: bool = False,
 ) -> Route[Q]:
-    """A route of one existing subscription."""
+    """Build a route that operates on one existing subscription."""
     status = 204 if response.body is None else 200
     sent = None if body is None else Body(body)
     return Route(
@@ -312,7 +316,7 @@ def _call(
     body: Any,
     *problems: type[ShoalError],
 ) -> Route[NoQuery]:
-    """A request of a consumer, which only the leader can handle because it keeps the leases."""
+    """Build a route that consumers call. Only the leader handles such routes, because the leader keeps the leases."""
     return _route(
         "POST",
         below,
