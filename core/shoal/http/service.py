@@ -67,7 +67,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
 )
 
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
-"""The handlers without a `ReadQuery` that are read-only and run work in a thread."""
+"""The read-only handlers that run work in a thread but take no `ReadQuery`."""
 
 _log = logging.getLogger(__name__)
 
@@ -93,11 +93,11 @@ class Service:
         self._limits = config.limits
 
     async def handle_forwarded(self, request: web.BaseRequest) -> web.StreamResponse:
-        """The response to a request that another member has forwarded."""
+        """Return the response to a request that another member has forwarded."""
         return await self.handle(request, forwarded=True)
 
     async def handle(self, request: web.BaseRequest, *, forwarded: bool = False) -> web.StreamResponse:
-        """The response to a request. Errors become problem documents."""
+        """Return the response to a request. Errors are returned as problem documents."""
         path = ""
         call: Call | None = None
         browsers = self.context.browsers
@@ -131,7 +131,7 @@ class Service:
     async def _admit(
         self, request: web.BaseRequest, route: Route[Any], raw_ids: Mapping[str, str], *, forwarded: bool
     ) -> Call:
-        """Check the access of a request, and decode its ids. Raises Unauthorized, Forbidden, InvalidRequest."""
+        """Authorize a request, and decode the ids in its path. Raises Unauthorized, Forbidden, InvalidRequest."""
         access, context = EVERYTHING, self.context
         if forwarded:
             access = decode_access(request.headers.get(ACCESS, ""))
@@ -172,13 +172,13 @@ class Service:
         if route.offers:
             call.media = negotiation.response_type(request.headers.get("Accept"), route.offers)
         response = await route.handler(call, query)
-        # A large response is sent here, after the handler has freed the objects that it was encoded from.
+        # A large response is sent only here, so that the handler has already freed the objects that it encoded.
         if isinstance(response, Paced):
             await call.send(response)
         return response
 
     def _default(self, struct: type[msgspec.Struct]) -> msgspec.Struct:
-        """The default values of all parameters. Raises InvalidRequest if one is required."""
+        """Return a `struct` with default values. Raises InvalidRequest if a parameter is required."""
         found = self._defaults.get(struct)
         if found is None:
             found = self._defaults[struct] = params.parse(struct, "")
@@ -204,12 +204,12 @@ class Service:
 
 
 def _only_reads(route: Route[Any], query: msgspec.Struct) -> bool:
-    """Whether a request changes nothing, so that it can be cancelled at any point. A write always runs to its end."""
+    """Return whether a request is read-only, and so may be cancelled at any point. Writes are never cancelled."""
     return isinstance(query, ReadQuery) or route.handler in _READING
 
 
 async def _require_history(call: Call, in_query: str | None) -> None:
-    """Raises OtherHistory if the positions in the request belong to another history than the store's."""
+    """Raise OtherHistory if the request's header or query names a history that is not the store's."""
     for history in (call.header(HISTORY), in_query):
         if history is not None:
             await call.store.require_history(history)

@@ -18,11 +18,11 @@ class SingleNode:
 
     @property
     def members(self) -> NoReturn:
-        """Raises InvalidRequest, because the members cannot be changed."""
+        """Raise InvalidRequest, because a standalone node has no membership to change."""
         _refuse()
 
     def view(self) -> dict[str, Any]:
-        """The body of `GET /v1/cluster`: one member, which is the leader and has every entry."""
+        """Return the body of `GET /v1/cluster`, which lists this node as the leader and only member."""
         info = self._node.info()
         names = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index")
         own = {
@@ -61,7 +61,7 @@ class SingleNode:
         return 0
 
     def stats(self) -> dict[str, float]:
-        """The gauges of a leader without followers."""
+        """Return the cluster metrics of a leader without followers."""
         info = self._node.info()
         return {
             "is_leader": 1.0,

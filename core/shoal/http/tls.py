@@ -12,7 +12,7 @@ from shoal.system.text_files import read_text
 
 
 def load_certificate(certificate: Path, key: Path) -> ssl.SSLContext:
-    """A TLS context with a certificate chain and its key. Blocks. Raises ConfigError."""
+    """Load a certificate chain and its key into a TLS context. Does blocking I/O. Raises ConfigError."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
@@ -26,7 +26,10 @@ def load_certificate(certificate: Path, key: Path) -> ssl.SSLContext:
 
 
 def _encoding_error(*files: Path) -> str:
-    """Describe an encoding error in the files, which OpenSSL does not report. Returns "" if they are plain text."""
+    """Describe a text encoding error in the files, or return "" if there is none.
+
+    OpenSSL does not report such errors.
+    """
     for file in files:
         try:
             read_text(file.read_bytes())
@@ -38,7 +41,7 @@ def _encoding_error(*files: Path) -> str:
 
 
 def _load_with_pem(certificate: Path, key: Path) -> tuple[ssl.SSLContext, bytes]:
-    """Like `load_certificate`, but also returns the certificate file, because a context does not expose it."""
+    """Return the result of `load_certificate` and the certificate's PEM, which a TLS context does not expose."""
     context = load_certificate(certificate, key)
     try:
         return context, certificate.read_bytes()
@@ -47,9 +50,10 @@ def _load_with_pem(certificate: Path, key: Path) -> tuple[ssl.SSLContext, bytes]
 
 
 class ServedCertificate:
-    """The certificate of a listener, replaced when its files change.
+    """The certificate of a listener, reloaded when its files change.
 
-    Give `context` to the listener, and run `watch.run` as a task. Creating it blocks. Raises ConfigError.
+    Give `context` to the listener, and run `watch.run` as a task. The constructor does blocking I/O and raises
+    ConfigError.
     """
 
     def __init__(self, certificate: Path, key: Path) -> None:

@@ -29,8 +29,9 @@ _MICROSECOND = timedelta(microseconds=1)
 class RecordedEvent(msgspec.Struct, frozen=True):
     """A stored event. A payload that is not JSON is in `data_base64` or `metadata_base64`.
 
-    `epoch_us` (microseconds since 1970) and `timestamp` are the same time: it never decreases from one position to the
-    next. `clock_time` is when the event happened, as far as is known; it is left out where it equals `timestamp`.
+    `epoch_us` (microseconds since 1970) and `timestamp` give the same time in two formats. That time never decreases
+    from one position to the next. `clock_time` is the best estimate of when the event happened, and is omitted if it
+    equals `timestamp`.
     """
 
     stream_id: str
@@ -69,12 +70,12 @@ E = TypeVar("E", bound=RecordedEvent)
 
 
 def event(recorded: Event, media: str) -> RecordedEvent:
-    """An event for a response in `media`."""
+    """Convert an event for a response with the media type `media`."""
     return event_as(RecordedEvent, recorded, media)
 
 
 def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
-    """An event for a response in `media`, as the subclass `shape`, whose own fields are in `more`."""
+    """Convert an event like `event` does, but into the subclass `shape`, with the extra fields in `more`."""
     data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
     metadata, metadata_base64 = _metadata(recorded, media)
     tags: Any = recorded.tags
@@ -101,7 +102,7 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
 
 
 def snapshot(saved: Snapshot, media: str) -> SavedSnapshot:
-    """A snapshot for a response in `media`."""
+    """Convert a snapshot for a response with the media type `media`."""
     data, data_base64 = _payload(saved.data_raw, saved.content_type, media)
     metadata, metadata_base64 = _metadata(saved, media)
     return SavedSnapshot(
@@ -119,7 +120,7 @@ def snapshot(saved: Snapshot, media: str) -> SavedSnapshot:
 
 
 def _payload(raw: bytes, content_type: str | None, media: str) -> tuple[Any, Any]:
-    """`data` and `data_base64`, one of them unset."""
+    """Return the values of the fields `data` and `data_base64`. One of the two is UNSET."""
     if media == CBOR:
         return exact_value(raw, content_type), UNSET
     if content_type is None or content_type == JSON:
@@ -128,7 +129,7 @@ def _payload(raw: bytes, content_type: str | None, media: str) -> tuple[Any, Any
 
 
 def _metadata(holder: Event | Snapshot, media: str) -> tuple[Any, Any]:
-    """`metadata` and `metadata_base64`, one of them unset; an empty object when there is none."""
+    """Return the values of `metadata` and `metadata_base64`, one of them UNSET. Missing metadata becomes `{}`."""
     if holder.metadata_raw is None:
         return {} if media == CBOR else _EMPTY_OBJECT, UNSET
     if media == CBOR:
@@ -155,7 +156,7 @@ class ReadPayload(msgspec.Struct, kw_only=True):
     metadata_content_type: str = JSON
 
     def raw(self) -> tuple[bytes, str | None, bytes | None, str | None]:
-        """The payload as `Event` and `Snapshot` hold it."""
+        """Return (data, content type, metadata, metadata type) in the form that `Event` and `Snapshot` use."""
         data = bytes(self.data) if self.data_base64 is None else self.data_base64
         metadata = bytes(self.metadata) if self.metadata_base64 is None else self.metadata_base64
         return (
@@ -176,7 +177,7 @@ class ReadEvent(ReadPayload):
     event_type: str
     epoch_us: int
     clock_time: datetime | None = None
-    """Missing in responses of the first release."""
+    """Servers of the first release do not send `clock_time`."""
     tags: Raw = _EMPTY_LIST
 
     def event(self) -> Event:
@@ -229,7 +230,7 @@ def _stored(content_type: str) -> str | None:
 
 
 def event_fields(event: Event) -> dict[str, Any]:
-    """An event as commands print it. Unlike in a response, CBOR is decoded and `clock_time` is always present."""
+    """Return the event's fields for CLI output. Unlike a response, these decode CBOR and always have `clock_time`."""
     return {
         "stream_id": event.stream_id,
         "version": event.version,
@@ -248,7 +249,7 @@ def event_fields(event: Event) -> dict[str, Any]:
 
 
 def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
-    """A snapshot as commands print it."""
+    """Return the snapshot's fields for CLI output."""
     return {
         "stream_id": snapshot.stream_id,
         "version": snapshot.version,
@@ -260,7 +261,7 @@ def snapshot_fields(snapshot: Snapshot) -> dict[str, Any]:
 
 
 def printed_payload(raw: bytes, content_type: str | None) -> dict[str, Any]:
-    """The field for a payload: `data` for JSON and CBOR, and `data_base64` for anything else."""
+    """Return a dict with the payload under `data` if it is JSON or CBOR, and under `data_base64` otherwise."""
     if content_type in {None, JSON}:
         return {"data": Raw(raw)}
     if content_type == CBOR:

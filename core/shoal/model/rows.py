@@ -1,7 +1,7 @@
-"""The row in which a recorded event is held in memory and read from SQLite, and the names of its fields.
+"""The row format of a recorded event, both in memory and as read from SQLite, and the indexes of its fields.
 
-A row is a plain tuple, because SQLite returns those and a class would cost time for every event. Read a field as
-`row[VERSION]`; mypy knows the type of each.
+A row is a plain tuple, because SQLite returns tuples and building an object for every event would be slow. Read a field
+as `row[VERSION]`; mypy knows the type of each field.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Final
 _Text = str | None
 _Bytes = bytes | None
 Row = tuple[str, int, int, bytes | str, str, int, bytes, _Text, _Bytes, _Text, _Bytes, int, int | None]
-"""The fields of `shoal.types.Event` in their order, followed by two times at which the event happened."""
+"""The fields of `shoal.types.Event` in order, followed by the timestamps `CLOCK_US` and `OCCURRED_US`."""
 
 STREAM_ID: Final = 0
 VERSION: Final = 1
@@ -27,4 +27,4 @@ TAGS: Final = 10
 CLOCK_US: Final = 11
 """When the event happened according to the clocks of the nodes."""
 OCCURRED_US: Final = 12
-"""When the event happened according to its sender, or None. If it is set, users get this time."""
+"""When the event happened according to its sender, or None. If set, users see it instead of `CLOCK_US`."""

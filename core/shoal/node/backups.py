@@ -1,8 +1,9 @@
 """Backups of a running node: all its databases as one file, sent in parts while the node continues to serve.
 
-Most of a backup consists of events, which are read in small transactions. Everything else must be read in one
-transaction, as of one log entry, and SQLite cannot shorten its write-ahead logs while that is open. So that a slow
-receiver does not keep it open, this part is first written to a temporary file, which vanishes with the process.
+Most of a backup consists of events, which are read in small transactions. The remaining data must be read in one
+transaction, as of one log entry. SQLite cannot truncate its write-ahead logs while that transaction is open. The
+remaining data is therefore spooled to a temporary file first, so that a slow receiver cannot keep the transaction open.
+The temporary file disappears when the process exits.
 """
 
 from __future__ import annotations
@@ -36,9 +37,10 @@ class Backups:
         self._busy = False
 
     async def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
-        """The parts of a backup file. To continue an earlier file with an increment, `since` is its `encode_since`.
+        """Yield the parts of a backup file.
 
-        Raises InvalidRequest, TooBusy and Unavailable before the first part.
+        For an incremental backup, `since` is the `encode_since` value of the previous file. Raises InvalidRequest,
+        TooBusy and Unavailable before the first part.
         """
         self._node.journal_only.require_stores()
         before = None if since is None else decode_since(since)
@@ -54,7 +56,7 @@ class Backups:
             await _uninterrupted(self._finish(worker, opened))
 
     async def _finish(self, worker: Worker, opened: ExitStack) -> None:
-        """Close what was opened, on the thread that may still be reading from it."""
+        """Close the backup's resources on the worker thread, because that thread may still be reading from them."""
         try:
             await run_job(worker, opened.close)
         finally:
@@ -85,10 +87,7 @@ class Backups:
         yield writer.foot(Foot(exporter.index, exporter.cursor))
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-        """Yield the parts.
-
-        While entries are being appended, pause between parts to leave half of the time to appends.
-        """
+        """Yield the parts. While appends are in progress, pause between parts so that the backup uses half the time."""
         loop, counters = asyncio.get_running_loop(), self._node.sequencer.decider.counters
         began, entries = loop.time(), counters.entries
         async for part in parts:
@@ -120,7 +119,7 @@ class Backups:
 
 
 async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """Await work that must not be interrupted. If the caller is cancelled, CancelledError is raised afterwards."""
+    """Await `work`, shielded from cancellation. If the caller is cancelled, raise only after `work` has finished."""
     task = asyncio.ensure_future(work)
     try:
         await asyncio.shield(task)
@@ -153,7 +152,7 @@ async def _next_parts(worker: Worker, parts: Iterator[bytes]) -> AsyncGenerator[
 
 
 def _framed(writer: BackupWriter, chunks: Iterator[bytes]) -> Iterator[bytes]:
-    """Chunks in the format of the file, joined into parts of about `PART_BYTES`."""
+    """Frame the chunks for the backup file, and yield them joined into parts of about `PART_BYTES`."""
     framed: list[bytes] = []
     size = 0
     for chunk in chunks:
@@ -170,9 +169,10 @@ def _framed(writer: BackupWriter, chunks: Iterator[bytes]) -> Iterator[bytes]:
 def _spooled(
     parts: Iterator[bytes], directory: str, has_space: Callable[[], bool]
 ) -> Generator[bytes, None, None]:
-    """Read all parts into a temporary file, then yield them. Parts that do not fit on the disk are yielded directly.
+    """Spool all parts to a temporary file, then yield them. If the disk fills up, yield the rest without spooling.
 
-    That is harmless: a node with a full disk accepts no appends, so its write-ahead logs do not grow meanwhile.
+    A slow receiver is harmless in that case, because a node with a full disk accepts no appends, so its write-ahead
+    logs do not grow.
     """
     left: Iterator[bytes] = iter(())
     with SpooledTemporaryFile(IN_MEMORY_BYTES, dir=directory) as file:

@@ -1,7 +1,7 @@
-"""Tracks how long the machine's clock has been steady, which removal by age depends on.
+"""Tracks how long the board's clock has been synchronised without a jump. Retention by age depends on this.
 
-The rules are in shoal.model.time.steady_time. The result is kept across restarts in a file. It describes the local
-clock, so it is neither replicated nor part of a backup.
+The rules are in shoal.model.time.steady_time. The state is kept in a file across restarts. That file describes the
+local clock, so it is neither replicated nor part of a backup.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from shoal.system.durable import write_durably
 
 CLOCK_FILE: Final = "steady-clock.json"
 FIRST_SAVE_MS: Final = 60_000
-"""The first interval between saves. It doubles up to an hour, so that progress is saved even on short runs."""
+"""The initial interval between saves, short enough for brief runs. It doubles after each save, up to an hour."""
 
 _log: Final = logging.getLogger("shoal.clock")
 
@@ -45,7 +45,7 @@ class ClockWatch:
         self.state()
 
     def state(self) -> ClockState:
-        """Read the clock. This must be called regularly."""
+        """Observe the clock and return its state, saving the state when due. Must be called regularly."""
         now_ms = self._clock.monotonic_ms()
         state = self._steady.observe(self._clock.wall(), now_ms)
         if now_ms >= self._save_at_ms and not self._closed:
@@ -55,14 +55,15 @@ class ClockWatch:
         return state
 
     def close(self) -> None:
-        """Save for the last time. The helper must still be running."""
+        """Save the final state. The `helper` thread must still be running."""
         self._closed = True
         self.state()
         self._save()
 
     def _save(self) -> None:
         observed = self._steady.observed
-        if observed is not None and observed.steady_ms < FIRST_SAVE_MS:  # too little to be worth a write
+        # Too little progress to be worth a disk write.
+        if observed is not None and observed.steady_ms < FIRST_SAVE_MS:
             observed = None
         if observed != self._saved:
             self._saved = observed

@@ -1,4 +1,4 @@
-"""The feature level of a group: how an operator confirms a new one, and which one a new group starts with.
+"""Confirms a new feature level for a Raft group, and chooses the initial level of a new group.
 
 See shoal.model.machine.feature_levels for what a level is.
 """
@@ -18,7 +18,8 @@ from shoal.raft.membership import with_level
 class FeatureLevel:
     """Reads and raises the feature level.
 
-    `raise_files` durably marks this node's files with a level, so that releases which do not support it refuse them.
+    `raise_files` durably marks this node's files with a level. A release that does not support that level then refuses
+    to open the files.
     """
 
     def __init__(
@@ -33,10 +34,13 @@ class FeatureLevel:
         self._raise_files = raise_files
         self._entropy = entropy
         self.others: Callable[[], Mapping[str, int]] = dict
-        """Returns the highest level that each other member supports; 0 if the member has not connected."""
+        """Returns the highest supported level of each other member, by node id.
+
+        A member that has not connected has 0.
+        """
 
     def status(self) -> LevelStatus:
-        """The confirmed level, the latest one, and what prevents its confirmation."""
+        """Return the confirmed level, the latest level, and the reasons why the latest cannot be confirmed yet."""
         confirmed = self._configuration().feature_level
         waits_for = [
             f"{node_id} has not connected since this node started"
@@ -48,10 +52,10 @@ class FeatureLevel:
         return LevelStatus(confirmed, LATEST_LEVEL, changes_between(confirmed, LATEST_LEVEL), waits_for)
 
     async def confirm(self, level: int) -> None:
-        """Put the latest level in force, unless it is already. Earlier releases can then no longer open the data.
+        """Raise the feature level to the latest, if necessary. Earlier releases can then no longer open the data.
 
-        `level` is the one that the operator means to confirm. Raises InvalidRequest if it is not the latest, NoLeader,
-        Unavailable while a member does not support the level, Timeout.
+        `level` is the level that the operator intends to confirm. Raises InvalidRequest if `level` is not the latest,
+        and Unavailable while a member does not support it. Also raises NoLeader and Timeout.
         """
         self._changes.require_leader()
         status = self.status()
@@ -68,10 +72,10 @@ class FeatureLevel:
         await self._changes.make(lambda before: with_level(before, status.latest))
 
     async def begin(self) -> None:
-        """Give a group that never had a store its own history, and the latest level that all members support.
+        """Initialise a new group with a fresh history id and the latest level that all members support.
 
-        A member that has not connected is assumed to run this release, since there is no data yet to misread.
-        Raises NoLeader, Unavailable, Timeout.
+        A group is new if it has never had a store. A member that has not connected is assumed to run this release,
+        which is safe because there is no data yet to misread. Raises NoLeader, Unavailable, Timeout.
         """
         understood = min([LATEST_LEVEL, *filter(None, self.others().values())])
         level = max(self._configuration().feature_level, understood)

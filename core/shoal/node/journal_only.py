@@ -1,9 +1,9 @@
 """A node with a journal and no databases: a witness, or a node whose databases are being copied from the leader.
 
-A witness keeps every entry that a full member may lack, and nothing else. It applies no entries, and drops a segment of
-its journal when every full member holds the entries. When the journal reaches `storage.witness_bytes`, the witness
-accepts no further entries instead of dropping any, because it may hold the last copy of acknowledged events. It still
-votes.
+A witness keeps only the entries that a full member may still lack. It applies no entries, and drops a journal segment
+once every full member has stored the segment's entries. When the journal reaches `storage.witness_bytes`, the witness
+refuses new entries but still votes. It never drops entries to make room, because it may have the last copy of
+acknowledged events.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from shoal.storage.journal.journal import Journal
 from shoal.store.pipeline.sequencer import Sequencer
 
 SEGMENTS_MIN = 2
-"""The minimum number of segments: one is being written, so that the other can be dropped."""
+"""The minimum number of segments. Two are needed so that one can be dropped while the other is being written."""
 
 _log = logging.getLogger("shoal.cluster")
 
@@ -43,7 +43,7 @@ class JournalOnly:
         self._segments_max = max(storage.witness_bytes // storage.segment_bytes, SEGMENTS_MIN)
         self._sequencer = sequencer
         self.full = False
-        """Whether this is a witness that accepts no more entries until its journal is shorter."""
+        """Whether this node is a witness whose journal is full, so that it refuses new entries."""
         driver.take = self._take
         driver.accepts = self._accepts
 
@@ -64,7 +64,7 @@ class JournalOnly:
         )
 
     def require_stores(self) -> None:
-        """Raises Unavailable if this node has no databases. The message names nodes that do."""
+        """Raise Unavailable if this node has no databases. The message names the nodes to ask instead."""
         core = self._driver.core
         if not core.stateless:
             return
@@ -77,7 +77,7 @@ class JournalOnly:
 
     @property
     def applied_index(self) -> int:
-        """The last entry that is applied; on a witness, the last one that is committed and durable."""
+        """The index of the last applied entry. On a witness, the index of the last committed and durable entry."""
         log = self._driver.core.log
         return (
             min(log.commit, log.durable)
@@ -90,15 +90,16 @@ class JournalOnly:
             self._sequencer.take(entries)
 
     def _accepts(self, message: Message) -> bool:
-        """Whether there is space for a leader's message in memory and, on a witness, in the journal.
+        """Return whether there is space for a leader's message in memory or, on a witness, in the journal.
 
-        The message is dropped here and not when it is written: a write that waits for space would delay later votes.
+        A message that does not fit is dropped up front, because a journal write that waited for space would delay the
+        votes queued behind it.
         """
         if not isinstance(message, Append):
             return True
         if not self._driver.core.is_witness:
             return not (message.entries and self._sequencer.committed_entries.is_full)
-        self._retention.shorten()  # full members may hold more by now
+        self._retention.shorten()  # the full members may have caught up by now
         size = sum(len(entry.data) for entry in message.entries)
         last = self._journal.segment_count >= self._segments_max
         full = last and (self.full or not self._journal.fits(size, len(message.entries)))
@@ -109,5 +110,5 @@ class JournalOnly:
                 "%s",
                 self.status or "the witness has free space again",
             )
-        # A new leader's own entries are small, and it cannot serve until they are committed.
+        # Accept a new leader's internal entries even when full. They are small, and it cannot serve until they commit.
         return not (full and any(entry.kind == NORMAL for entry in message.entries))

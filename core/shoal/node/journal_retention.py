@@ -16,7 +16,7 @@ SEGMENTS_KEPT = 8
 
 
 class JournalRetention:
-    """Drops old segments after database commits, and prepares the next one. Both run on other threads."""
+    """Drops old journal segments after database commits, and preallocates the next segment, on worker threads."""
 
     def __init__(
         self,
@@ -58,7 +58,7 @@ class JournalRetention:
         return min(index, max(core.everywhere, surplus))
 
     def shorten(self) -> None:
-        """Drop segments on a witness, which has no databases: only those whose entries every full member holds."""
+        """On a witness, drop the segments whose entries every full member has stored."""
         log = self._driver.core.log
         self._drop_through(self._not_needed_through(min(log.commit, log.durable)))
         if self._journal.needs_spare():

@@ -1,4 +1,4 @@
-"""What the stores of a node know about the leader, and what the node does when the leader changes."""
+"""Exposes Raft leadership to the stores of a node, and reacts to changes of leader."""
 
 from __future__ import annotations
 
@@ -26,10 +26,9 @@ _log = logging.getLogger("shoal.node")
 class RaftLeadership:
     """Implements shoal.store.pipeline.context.Leadership with Raft.
 
-    A new leader serves once it has applied everything committed before its term.
-
-    The callbacks in `on_change` are called when role, leader, term or members may have changed. The leader of a group
-    without stores awaits `begin_group` before it creates the configured ones.
+    A new leader serves requests once it has applied everything committed before its term. The callbacks in `on_change`
+    are called when role, leader, term or members may have changed. If the group has no stores yet, the leader awaits
+    `begin_group` before it creates the configured stores.
     """
 
     def __init__(
@@ -59,7 +58,7 @@ class RaftLeadership:
         """Returns the error that explains why there is no leader."""
 
     def begin(self, stores: Stores) -> None:
-        """Attach the stores. They are notified of changes, and missing ones are created when this node leads."""
+        """Attach `stores`, which is notified of leadership changes. As leader, this node creates any missing stores."""
         self._stores = stores
 
     @property
@@ -132,9 +131,10 @@ class RaftLeadership:
             task.cancel()
 
     async def _make_wanted(self, stores: Stores) -> None:
-        """Create the configured stores that are missing. The limit on the number of stores does not apply to them.
+        """Create the configured stores that are missing, ignoring the limit on the number of stores.
 
-        After a failure it tries again for as long as this node leads. A standalone node that is starting fails instead.
+        Failures are retried for as long as this node is the leader. On a standalone node, a failure during startup
+        aborts the startup instead.
         """
         while self.serves:
             try:

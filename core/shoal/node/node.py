@@ -59,7 +59,7 @@ from shoal.store.state.memory import StoreMemory
 __all__ = ["Dependencies", "Node"]
 
 OUTCOME_S: Final = 2.0
-"""How long a closing member of a cluster waits for the outcome of pending commands. An election takes less time."""
+"""How long a closing cluster member waits for pending commands. This is longer than an election takes."""
 
 
 _log = logging.getLogger("shoal.node")
@@ -68,7 +68,7 @@ _log = logging.getLogger("shoal.node")
 class Node:
     """A running node.
 
-    `failed` gets an exception when the storage can no longer be trusted, and the process must end.
+    The future `failed` is set to an exception when the storage can no longer be trusted. The process must then exit.
     """
 
     def __init__(self, config: Config, means: Dependencies) -> None:
@@ -85,7 +85,10 @@ class Node:
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self.notes: list[str] = []
         self.install: Importer | ManifestOnly | None = None
-        """A complete copy of another node's databases, which replaces the ones in use when this node closes."""
+        """A complete copy of another node's databases, if any.
+
+        It replaces the local databases when this node closes.
+        """
         self._threads = Threads(config, means)
         self.helper = self._threads.helper
         self._clock_watch = ClockWatch(means.clock, config.data_dir, self.helper)
@@ -260,9 +263,9 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """Set the level and history of a new group. A group whose stores were all dropped keeps its level.
+        """Set the feature level and history id of a new group.
 
-        This allows such a group to be downgraded.
+        A group whose stores were all dropped is not new. It keeps its level, so that it can still be downgraded.
         """
         if self._engine.is_new:
             await self.feature_level.begin()
@@ -330,16 +333,19 @@ class Node:
     # -- copies of the databases between nodes ---------------------------------------------------
 
     def make_exporter(self, *, anonymous: bool = False) -> Exporter:
-        """An exporter for one copy to another node, or for a backup (`anonymous`)."""
+        """Return an exporter that copies the databases once, to another node or, if `anonymous`, to a backup."""
         return Exporter(self._engine, anonymous=anonymous)
 
     def make_importer(self) -> Importer:
-        """An importer that resumes an interrupted copy of another node. Blocks. Raises OSError, StorageError."""
+        """Return an importer for another node's databases, resuming any interrupted copy.
+
+        Does blocking I/O. Raises OSError, StorageError.
+        """
         self._compaction.stop_for_install()
         return Importer(self.means.files, self._places, self._journal.identity, vfs=self.means.vfs)
 
     async def hold(self, job: Callable[[], object] = lambda: None) -> None:
-        """Commit everything that is applied, then run the job on the writer's thread."""
+        """Commit all applied entries to the databases, then run `job` on the writer's thread."""
         self.sequencer.decider.flush()
         await self._writer.commit_and(job)
 
@@ -358,7 +364,7 @@ class Node:
 
     @property
     def journal_worker(self) -> Worker:
-        """The thread that writes the journal, so that a monitor can see whether it hangs."""
+        """The thread that writes the journal. It is exposed so that a monitor can detect a hang."""
         return self._threads.journal
 
     # -- status ----------------------------------------------------------------------------------
@@ -384,7 +390,7 @@ class Node:
         }
 
     async def count_lags(self) -> None:
-        """Bring the lags of subscriptions in `stats` up to date."""
+        """Recompute the subscription lags that `stats` reports."""
         await asyncio.gather(*(store.subscriptions.count_lags() for store in self.stores.values()))
 
     def stats(self) -> dict[str, float]:
@@ -392,7 +398,7 @@ class Node:
         sequencer, journal, engine, stores = self.sequencer, self._journal, self._engine, self.stores
         counters, written = sequencer.decider.counters, journal.stats
         memories = sequencer.decider.stores.values()
-        opened = tuple(engine.stores.items())  # copied first, since the writer's thread may add one
+        opened = tuple(engine.stores.items())  # a copy, since the writer's thread may add a store
         files = {name: store.db for name, store in opened}
         return {
             "entries_total": counters.entries,
@@ -438,7 +444,7 @@ class Node:
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        """Close."""
+        """Close the node."""
         await self.close()
 
     async def close(self) -> None:
@@ -469,7 +475,7 @@ class Node:
             )
 
     async def _wait_for_outcomes(self) -> None:
-        """Wait for the outcome of all accepted commands. In a cluster the wait is limited: the others may be down."""
+        """Wait for the outcome of all accepted commands. In a cluster the wait is bounded, since peers may be down."""
         if self.driver.core.is_alone:
             await self.sequencer.close()
             return
@@ -508,7 +514,7 @@ class Node:
 
 
 class Threads:
-    """The threads of a node. Each kind of work has its own, so that a slow read or commit never delays an append."""
+    """The threads of a node. Each kind of work has separate threads, so slow reads or commits never delay appends."""
 
     def __init__(self, config: Config, means: Dependencies) -> None:
         make = means.workers
@@ -524,7 +530,10 @@ class Threads:
         await run_job(self.writer, lambda: None)
 
     async def stop(self, last: Callable[[], object]) -> None:
-        """Let every thread finish its queue and end. `last` runs on the writer's thread when the others have ended."""
+        """Let every thread finish its queue and exit.
+
+        `last` runs on the writer's thread after the other threads exit.
+        """
         fetching = (self.reader, self.fetch, self.conditions)
         for worker in (*fetching, self.helper, self.journal):
             await run_job(self.writer, worker.close)
@@ -553,9 +562,10 @@ async def start_raft(
 async def verify_stores(
     names: Sequence[str], engine: Engine, means: Dependencies, progress: Callable[[str, int], None]
 ) -> Verification:
-    """Verify the committed data of these stores on a separate thread. An error from `progress` aborts this.
+    """Verify the committed data of the named stores on a separate thread.
 
-    If the caller is cancelled, the thread stops at its next progress report.
+    An exception from `progress` aborts the verification. If the caller is cancelled, the thread stops at its next
+    progress report.
     """
     found = Verification()
     abandoned = threading.Event()

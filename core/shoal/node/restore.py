@@ -1,8 +1,10 @@
-"""Creates a data directory from backup files, for `shoal restore`. No node may use it meanwhile. All calls block.
+"""Creates a data directory from backup files, for `shoal restore`.
+
+No node may use the directory during the restore. All functions do blocking I/O.
 
 The databases are built and verified like a copy from another node (`shoal.storage.transfer.importer`). Until they are
-complete, `db/CURRENT` says that the directory is being restored, and no release starts on it. The last step writes the
-generation's name there, so a restore that was interrupted can simply be started again.
+complete, `db/CURRENT` marks the directory as being restored, and every release refuses to start on it. Only the last
+step writes the name of the database generation to `db/CURRENT`, so an interrupted restore can simply be run again.
 """
 
 from __future__ import annotations
@@ -44,9 +46,9 @@ def restore(
 ) -> Identity:
     """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new node.
 
-    The node has its own incarnation and history, and is the only member of its group. `progress` is called with the
-    size of each piece that was read. Raises InvalidRequest for files that do not continue each other, ConfigError for
-    a directory that is not empty, DataDirLocked, DiskFull, StorageError.
+    The node gets a new incarnation and a new history id, and is the only member of its group. `progress` is called with
+    the size of each chunk that was read. Raises InvalidRequest if the files do not form a chain, and ConfigError if the
+    directory is not empty. Also raises DataDirLocked, DiskFull and StorageError.
     """
     require_chain(backups)
     for backup in backups:
@@ -93,7 +95,7 @@ def _fill(
 
 
 def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None], *, last: bool) -> None:
-    """Import a backup. If other backups follow, import only its events, since each has a full copy of the rest."""
+    """Import a backup. Unless it is the `last`, import only its events, since the last contains all other data."""
     for chunk in backup.chunks():
         importer.feed(chunk, events_only=not last)
         progress(len(chunk))

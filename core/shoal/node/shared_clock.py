@@ -40,7 +40,7 @@ _log = logging.getLogger("shoal.clock")
 
 
 class _TimeReport(NamedTuple):
-    """The last time report of another node. Its time is stored as an offset from this node's monotonic clock."""
+    """The latest time report from another node. The reported time is an offset from this node's monotonic clock."""
 
     at_ms: int
     offset_us: int
@@ -50,7 +50,7 @@ class _TimeReport(NamedTuple):
 
 
 class SharedClock:
-    """A `Clock` that uses the machine's clock while it is synchronised, and otherwise the best other time it knows.
+    """A `Clock` that uses the system clock while that is synchronised, and otherwise time from a peer or operator.
 
     `event_time` decides which timestamps events get.
     """
@@ -78,7 +78,7 @@ class SharedClock:
         return self._clock.epoch_ms()
 
     def wall(self) -> WallReading:
-        """The machine's clock while it is synchronised, otherwise the time from other nodes or an operator."""
+        """Read the system clock if it is synchronised. Otherwise prefer the time from other nodes or an operator."""
         own = self._clock.wall()
         if self._known is None:
             return own
@@ -98,7 +98,7 @@ class SharedClock:
             self._take(self._known_here(time_us, told=True))
 
     def time_message(self) -> TimeMessage:
-        """The time to send to other nodes. If synchronisation was lost, it is extrapolated from the last known time."""
+        """Return the time report for other nodes. Without synchronisation, extrapolate from the last known time."""
         own = self._clock.wall()
         if own.quality == "ntp":
             self._known = self._known_here(own.epoch_us, told=False)
@@ -110,7 +110,7 @@ class SharedClock:
         if known is None:
             return TimeMessage(own.epoch_us, own.quality)
         now_ms = self.monotonic_ms()
-        # The age is rounded up, so that it never shrinks from node to node.
+        # Round the age up, so that forwarding never makes a time look more recent.
         age_s = -((known.since_ms - now_ms) // 1000)
         source = "ntp" if own.quality == "ntp" else "peer" if known.hops else "told" if known.told else "held"
         time_us = known.offset_us + now_ms * 1000
@@ -134,7 +134,7 @@ class SharedClock:
             self._take(choose(self._known, times, self._own_id, now_ms))
 
     def boards(self) -> dict[str, BoardTime]:
-        """The current time of this node and of all nodes that respond, by node id."""
+        """Map each node id to that node's current time, for this node and all peers that respond."""
         now_ms, own = self.monotonic_ms(), self._own_message()
         self._forget_silent(now_ms)
         return {self._own_id: BoardTime(own.time_us, SOURCES[own.source], own.known_by)} | {
@@ -182,7 +182,7 @@ def boot_id() -> str:
 
 
 def read_time(data_dir: Path, boot: str) -> KnownTime | None:
-    """The saved time; None if there is none, or if the machine was restarted since. Blocks."""
+    """Return the saved time, or None if there is none or the machine has rebooted since. Does blocking I/O."""
     path = data_dir / TIME_FILE
     try:
         saved = msgspec.json.decode(path.read_bytes(), type=_SavedTime)
@@ -195,7 +195,7 @@ def read_time(data_dir: Path, boot: str) -> KnownTime | None:
 
 
 def keep_time(data_dir: Path, boot: str, known: KnownTime) -> None:
-    """Save the time. A failure is only logged, because somebody can set the time again. Blocks."""
+    """Save the time with blocking I/O. A failure is only logged, because an operator can set the time again."""
     try:
         write_durably(data_dir / TIME_FILE, msgspec.json.encode(_SavedTime(boot, known)) + b"\n")
     except OSError as error:

@@ -1,4 +1,4 @@
-"""The stores of a node. Log entries create and drop them; this module opens and closes them accordingly."""
+"""Opens and closes the stores of a node as log entries create and drop them."""
 
 from __future__ import annotations
 
@@ -29,9 +29,10 @@ from shoal.store.state.memory import StoreMemory
 
 
 class Stores:
-    """The open stores. `readers` is shared with the `ReadSetFetcher`, which looks up what decisions need.
+    """The open stores of a node.
 
-    `history` returns the history id of a store, given the index of the entry that created it.
+    `readers` is shared with the `ReadSetFetcher`, which reads the stored data that the state machine needs. `history`
+    returns the history id of a store, given the index of the log entry that created the store.
     """
 
     def __init__(
@@ -78,7 +79,10 @@ class Stores:
         return MappingProxyType(self._open)
 
     def store(self, name: str) -> LocalStore:
-        """A store. Raises NotFound; NoLeader if it is configured but this node has not received its creation yet."""
+        """Return the store with this name, or raise NotFound.
+
+        Raises NoLeader instead if the store is configured but this node has not yet applied the entry that creates it.
+        """
         found = self._open.get(name)
         if found is None and not self._leadership.serves and self._is_configured(name):
             raise NoLeader(
@@ -107,7 +111,7 @@ class Stores:
             if len({*self._open, *self._making}) >= min(most, fit):
                 why = "" if most <= fit else ": no more files may be open, raise `ulimit -n` of this process"
                 raise InvalidRequest(f"at most {min(most, fit)} stores{why}", pointer="store")
-            self._making[name] += 1  # so that concurrent calls count it towards the limit
+            self._making[name] += 1  # so that concurrent calls count this store towards the limit
             try:
                 await self.make(name)
             finally:
@@ -115,12 +119,12 @@ class Stores:
         return self.store(name)
 
     async def make(self, name: str) -> None:
-        """Propose the creation of a store, and wait until it is served here or was dropped again."""
+        """Propose the creation of a store, and wait until the store is open on this node or has been dropped again."""
         await self._sequencer.submit(CreateStore(name), 0, timeout_ms=self._config.timeout_ms)
         await self._until_served(name)
 
     async def await_store(self, name: str) -> None:
-        """Before a store is reported as missing, apply everything that is committed: it may have just been created.
+        """If the store is not open, catch up with the committed log, because the store may have just been created.
 
         Raises NoLeader, Timeout.
         """
@@ -172,7 +176,8 @@ class Stores:
 
     async def _begin(self, name: str, made: StoreMemory) -> None:
         self._sequencer.decider.flush()
-        await run_job(self._writer, _nothing)  # the writer has applied the entry, so the file exists
+        # Wait until the writer has applied the entry and created the file.
+        await run_job(self._writer, _nothing)
         if self._sequencer.decider.stores.get(name) is not made:
             # The store was dropped meanwhile, and perhaps created again.
             await self._remove_files()
@@ -192,7 +197,7 @@ class Stores:
         await run_job(self._writer, _nothing)
 
     def serve(self, name: str, created_index: int) -> None:
-        """Open a store that exists in the databases; the entry `created_index` created it."""
+        """Open an existing store. `created_index` is the index of the log entry that created it."""
         settings = self._config.store(name)
         readers = StoreReaders(
             self._engine.file_of(name, created_index),
@@ -230,7 +235,7 @@ class Stores:
         )
 
     def _parked(self, name: str) -> dict[str, int]:
-        """The number of parked events by subscription; empty once the writer's thread has dropped the store."""
+        """Map each subscription to its number of parked events. The result is empty if the store has been dropped."""
         store = self._engine.stores.get(name)
         return {} if store is None else dict(store.parked_counts)
 
@@ -258,4 +263,4 @@ class Stores:
 
 
 def _nothing() -> None:
-    """An empty job: when it has run, every job queued before it is done."""
+    """Do nothing. Awaiting this job on a worker waits for every job queued before it."""

@@ -1,12 +1,12 @@
 """Prometheus metrics, collected from telemetry events, a node's own counters and the kernel.
 
-`METRICS` lists every metric with its type and help text. A node's `stats()` returns plain numbers under these
-names without the prefix, as `name`, `name:label` or `name:label:label` (the last label may contain colons).
-Whatever the node counts itself is not counted again from events. An unlisted name is exported too, as a
+`METRICS` lists every metric with its type and help text, named without the prefix `shoal_`. A node's `stats()` returns
+plain numbers under keys of the form `name`, `name:label` or `name:label:label` (the last label may contain colons). A
+value from `stats()` replaces the value counted from events. A name that is not in `METRICS` is exported too, as a
 counter if it ends in `_total` and otherwise as a gauge.
 
-`shoal_bytes_written_total` and `shoal_event_bytes_total` both count from the start of the process, so their
-ratio is the measured write amplification.
+`shoal_bytes_written_total` and `shoal_event_bytes_total` both count from the start of the process, so their ratio is
+the measured write amplification.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ _NODE_METRICS: Final = frozenset(
         "telemetry_handlers_failed_total",
     }
 )
-"""The metrics for a token that is limited to some streams. The others reveal names, or what other streams store."""
+"""The metrics visible to a token limited to some streams. Other metrics would leak names or data of other streams."""
 _CONFLICTS: Final = frozenset({"wrong-expected-version", "condition-failed"})
 _BOUNDS_S: Final = (
     *(0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05),
@@ -118,7 +118,7 @@ _BOUNDS_NS: Final = tuple(round(bound * 1e9) for bound in _BOUNDS_S)
 
 
 def bytes_written() -> int | None:
-    """Bytes that this process caused to be sent to block devices (`write_bytes`, proc(5)); None if unavailable."""
+    """Return the bytes this process has written to block devices (`write_bytes` in proc(5)), or None if unknown."""
     try:
         text = Path("/proc/self/io").read_text(encoding="ascii")
     except OSError:
@@ -205,12 +205,12 @@ class Metrics:
     def render(
         self, stats: Mapping[str, float], *, open_metrics: bool = False, names: bool = True
     ) -> tuple[bytes, str]:
-        """The metrics as text, and its content type. Any thread may call it.
+        """Return the metrics page and its content type. Safe to call from any thread.
 
-        `stats` holds the counters of the node and its HTTP server, read where they are updated. Without
-        `names`, only the process's metrics and `_NODE_METRICS` are included.
+        `stats` contains the counters of the node and its HTTP server, which the caller has read on the thread that
+        updates them. If `names` is false, only the process metrics and `_NODE_METRICS` are included.
         """
-        # Imported at the first scrape: it takes 1.2 MB, and a node that nobody scrapes does not need it.
+        # prometheus_client takes 1.2 MB of memory, so it is imported only at the first scrape.
         from prometheus_client import (
             CONTENT_TYPE_LATEST,
             CollectorRegistry,
@@ -272,7 +272,7 @@ class Metrics:
     def _values_from_events(self) -> dict[str, dict[str, float]]:
         """The values counted from events, except histograms: metric -> colon-separated label values -> number."""
         numbers: dict[str, dict[str, float]] = {}
-        for (name, label), count in dict(self._counts).items():  # other threads keep counting
+        for (name, label), count in dict(self._counts).items():  # a copy, since other threads keep counting
             numbers.setdefault(name, {})[label] = count
         for label, counters in dict(self._stores).items():
             for name in _StoreCounters.__slots__:
@@ -280,7 +280,7 @@ class Metrics:
         return numbers
 
     def _values_from_stats(self, stats: Mapping[str, float]) -> dict[str, dict[str, float]]:
-        """The values that the node and the kernel count, in the form of `_values_from_events`."""
+        """Return the values from the node and the kernel, in the same shape as `_values_from_events` returns."""
         numbers: dict[str, dict[str, float]] = {}
         for key, value in stats.items():
             name, _, label = key.removeprefix("shoal_").partition(":")

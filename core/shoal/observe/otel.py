@@ -1,9 +1,9 @@
 """Exports telemetry events as OpenTelemetry spans and metrics, by OTLP over HTTP. Needs the extra `shoal[otel]`.
 
-OpenTelemetry's own variables configure the export (`OTEL_EXPORTER_OTLP_ENDPOINT`, `OTEL_SERVICE_NAME`, ...).
-An event with a duration becomes a span that ends when the event arrives, and a histogram in seconds. Counts
-and sizes become counters. The store is the only attribute of a metric, because streams would make the
-cardinality unbounded.
+The standard environment variables configure the export (`OTEL_EXPORTER_OTLP_ENDPOINT`, `OTEL_SERVICE_NAME`, ...). An
+event with a duration becomes a span that ends when the event arrives. The duration is also recorded in a histogram, in
+seconds. Counts and sizes become counters. The store is the only attribute of a metric, because stream ids would make
+the cardinality unbounded.
 """
 
 from __future__ import annotations
@@ -73,14 +73,17 @@ class Export:
 
     def close(self) -> None:
         """Detach and flush. Blocks: call it in a thread."""
-        with suppress(NotFound):  # it was detached, and reported, when it failed
+        with suppress(NotFound):  # a handler that failed has already been detached and reported
             telemetry.detach(HANDLER_ID)
         for provider in self._providers:
             provider.shutdown()
 
 
 def attach_opentelemetry(node_id: str) -> Export:
-    """Export all telemetry from now on. Raises ConfigError if the extra is missing, AlreadyExists if attached."""
+    """Start exporting all telemetry.
+
+    Raises ConfigError if `shoal[otel]` is not installed, and AlreadyExists if an export is already running.
+    """
     try:
         from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
@@ -93,7 +96,7 @@ def attach_opentelemetry(node_id: str) -> Export:
         advice = f"opentelemetry needs `pip install 'shoal[otel]'` ({error}), or remove it from the list"
         raise ConfigError("telemetry_handlers", advice) from error
     defaults = Resource.create({"service.name": "shoald", "service.instance.id": node_id})
-    resource = defaults.merge(OTELResourceDetector().detect())  # the variables take precedence
+    resource = defaults.merge(OTELResourceDetector().detect())  # environment variables take precedence
     tracing = TracerProvider(resource=resource)
     tracing.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     metering = MeterProvider([PeriodicExportingMetricReader(OTLPMetricExporter())], resource=resource)
@@ -103,7 +106,7 @@ def attach_opentelemetry(node_id: str) -> Export:
 
 
 def _name(event: EventName) -> str:
-    """The span name, such as `shoal.stream.write`: it names the operation and omits the event's stop suffix."""
+    """Return the span name for an event, such as `shoal.stream.write`. A trailing `stop` is omitted."""
     return ".".join(event[:-1] if event[-1] == "stop" else event)
 
 

@@ -38,7 +38,7 @@ class RecentLog:
         self._lock = threading.Lock()
 
     def add(self, epoch_us: int, level: str, message: str) -> None:
-        """Keep a line, without access tokens, join tokens and the credentials of URLs."""
+        """Keep a line, after redacting access tokens, join tokens and credentials in URLs."""
         shown = _shortened(escape_controls(_SECRETS.sub("[hidden]", message)))
         with self._lock:
             self._count += 1
@@ -51,7 +51,7 @@ class RecentLog:
         self.add(int(record.created * 1e6), record.levelname.lower(), record.getMessage() + cause)
 
     def after(self, number: int) -> list[LogLine]:
-        """The lines after `number`. A number beyond the last line comes from an earlier process, and returns all."""
+        """Return the lines after line `number`. If `number` is too high, it predates a restart, so return all lines."""
         with self._lock:
             return [line for line in self._lines if line.number > number or number > self._count]
 

@@ -11,17 +11,18 @@ import msgspec
 from shoal.observe.metrics import bytes_written
 
 WARM_UP_S: Final = 10
-"""For this long after a node is ready, it may still allocate files and create its first store."""
+"""The warm-up period after a node is ready, during which it may still allocate files and create its first store."""
 SAMPLE_S: Final = 60
-"""The shortest time from which a day is extrapolated."""
+"""The minimum measuring time before `bytes_per_day` is extrapolated."""
 _DAY_S: Final = 86_400
 
 
 class Wear(msgspec.Struct, frozen=True):
-    """In the `seconds` since its start, the node wrote `written_bytes` to disks for `payload_bytes` of events.
+    """The node's disk writes in the `seconds` since it started.
 
-    `amplification` is their ratio. `bytes_per_day` leaves out the writes of the start, and is null for a little more
-    than the first minute. All three are null if the kernel does not count written bytes.
+    The node wrote `written_bytes` to disk in order to store `payload_bytes` of events, and `amplification` is the ratio
+    of the two. `bytes_per_day` excludes the writes during startup, and is null for a little more than the first minute.
+    `written_bytes`, `amplification` and `bytes_per_day` are null if the kernel does not count written bytes.
     """
 
     seconds: int
@@ -32,7 +33,7 @@ class Wear(msgspec.Struct, frozen=True):
 
 
 class WearMeter:
-    """Counts from its creation. `written` gives the kernel's count for the process."""
+    """Measures disk writes from the moment it is created. `written` returns the kernel's byte count for the process."""
 
     def __init__(
         self, written: Callable[[], int | None] = bytes_written, now_s: Callable[[], float] = time.monotonic

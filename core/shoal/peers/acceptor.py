@@ -18,7 +18,7 @@ from shoal.system.listening import take_address
 UNPROVEN_MAX: Final = 32
 """The limit on simultaneous connections that are not yet trusted."""
 UNPROVEN_PER_SECOND_MAX: Final = 20
-"""The rate limit for each host. Connections that become trusted do not count."""
+"""The most new connections per second from one host. Connections that become trusted do not count."""
 PAUSE_S: Final = 0.1
 """The pause after a failed accept, for example when file descriptors have run out."""
 _BACKLOG: Final = 128
@@ -125,6 +125,6 @@ class Acceptor:
 
 
 def _close_if_cancelled(connection: socket.socket, handshake: asyncio.Task[None]) -> None:
-    """Close the socket of a cancelled task, which cannot do so itself if it never started."""
+    """Close the socket if its handshake task was cancelled. A task cancelled before it starts cannot clean up."""
     if handshake.cancelled():
         connection.close()

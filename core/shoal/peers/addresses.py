@@ -12,7 +12,7 @@ import msgspec
 from shoal.base.address import is_loopback, join_address, split_address
 
 ADDRESSES_MAX: Final = 8
-"""The limit on one node's addresses, wherever they are announced or stored."""
+"""The maximum number of addresses that are announced or stored for one node."""
 _IPV4: Final = 4
 _ROUTES: Final = Path("/proc/net/route")
 
@@ -27,10 +27,10 @@ def interface_addresses() -> list[str]:
 
 
 def in_order(found: Iterable[tuple[str, str]], routes: str) -> list[str]:
-    """Sort (interface name, IPv4 address) pairs so that interfaces with a default route come first.
+    """Return the addresses of (interface name, IPv4 address) pairs, those with a default route first.
 
-    `routes` is Linux's routing table. A machine often has many container networks, at which no other machine can reach
-    it.
+    `routes` is the text of Linux's routing table. The order matters because a machine often has many container
+    networks, whose addresses other machines cannot reach.
     """
     rows = [line.split() for line in routes.splitlines()]
     with_router = {row[0] for row in rows if row[1:2] == ["00000000"]}
@@ -49,7 +49,7 @@ def _interface_ips() -> list[tuple[str, str | tuple[str, int, int]]]:
 
 
 def reachable_addresses(host: str, port: int) -> tuple[str, ...]:
-    """The addresses to advertise for a socket that listens on `host`. For a wildcard, these are the LAN addresses.
+    """Return the addresses to advertise for a socket bound to `host`. A wildcard host gives the LAN addresses.
 
     A node without a LAN advertises its loopback address, so that nodes on one machine find each other.
     """
@@ -85,7 +85,10 @@ class Place(msgspec.Struct, frozen=True):
 def own_place(
     peer: tuple[str, int], url: str, *, advertise: str | None = None, advertise_peer: str | None = None
 ) -> Place:
-    """The addresses of a node that listens at `peer` and, for clients, at `url`, unless `advertise` overrides them."""
+    """Return the addresses to advertise for a node that listens for peers at `peer` and for clients at `url`.
+
+    `advertise_peer` overrides the address for peers, and `advertise` the address for clients.
+    """
     addresses = reachable_addresses(*peer) if advertise_peer is None else (advertise_peer,)
     if not url:
         return Place(addresses, "")

@@ -17,16 +17,16 @@ from shoal.peers.link import FAREWELL_S, Link
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 RTT_SAMPLES: Final = 16
-"""One sample is taken per second. The window is short, so that past latency does not slow elections for long."""
+"""The number of round-trip samples kept, one per second. It is small so that old delays soon stop slowing elections."""
 SILENT_MS: Final = 1_250
-"""A peer responds to a ping every second. After this much silence it is shown as down, but stays connected."""
+"""A peer that is silent for this long is shown as down, but stays connected. Peers are pinged every second."""
 EXTRA_PING_MS: Final = 250
 
 _log: Final = logging.getLogger("shoal.transport")
 
 
 class RoundTrips:
-    """The round-trip times of recent pings. Only one is measured at a time, so a stall of any length counts once."""
+    """The round-trip times of recent pings. Only one ping is timed at once, so a long stall gives only one sample."""
 
     def __init__(self) -> None:
         self._sent_ms: int | None = None
@@ -34,7 +34,7 @@ class RoundTrips:
         self._number = 0
 
     def sent(self, now_ms: int) -> int:
-        """The number for a ping that is sent now. It is 0, which is not measured, while another ping is in flight."""
+        """Start timing a ping and return its number. Return 0, meaning untimed, if a timed ping is still in flight."""
         if self._sent_ms is not None:
             return 0
         self._number += 1
@@ -55,7 +55,7 @@ class RoundTrips:
         self._sent_ms = None
 
     def usual_ms(self) -> float | None:
-        """The 75th percentile, so that a few stalls do not make the network seem slow."""
+        """Return the 75th percentile of the samples, so that a few stalls do not make the network seem slow."""
         ordered = sorted(self._samples_ms)
         return ordered[(len(ordered) - 1) * 3 // 4] if ordered else None
 
@@ -99,7 +99,7 @@ class Dialler:
         if moved:
             self._good = ""
             for trying in self._trying:
-                trying.cancel()  # each attempt at the old address takes seconds
+                trying.cancel()  # do not wait seconds for an attempt at the old address
 
     def rtt_ms(self) -> float | None:
         """The 75th percentile of the recent round-trip times, or None if none was measured."""
@@ -159,7 +159,7 @@ class Dialler:
                 broken = broken or link.was_ready
                 if link.was_ready and link.age_ticks:
                     failures = 0
-                    continue  # retry at once: a refused connection shows that the process is gone
+                    continue  # reconnect at once, since a refusal would show that the peer has exited
             elif refused and broken:
                 broken = False
                 if not bulk:
@@ -204,10 +204,10 @@ class Dialler:
                 return trying.result()
 
     async def _try_each(self) -> tuple[Link | None, bool]:
-        """Connect to the first address that works, starting with the one that worked last.
+        """Connect to the first address that works, starting with the last known good address.
 
-        The second result says whether that last good address refused the connection, as it does if the
-        process is gone.
+        Returns (link, refused). `refused` is true if no address worked and the last good address refused the
+        connection, which suggests that the peer's process has exited.
         """
         refused = False
         for address in sorted(self._addresses, key=lambda each: each != self._good):

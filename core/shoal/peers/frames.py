@@ -1,10 +1,9 @@
 """The framing of messages between peers, inside TLS. This module does no I/O.
 
-A frame consists of a 4-byte big-endian length of the rest, a byte of flags, and one CBOR item as its body.
-Flag 1 means that the body is an LZ4 block preceded by its size. Flag 2 marks a control message of the
-transport, which is not delivered to its user. Flag 4 means that the body continues in the next frame. Both
-ends limit size, also after decompression, and nesting depth. CBOR tags are refused, because some have
-unbounded decoding cost.
+A frame consists of a 4-byte big-endian length (of the bytes that follow), a byte of flags, and one CBOR item as its
+body. Flag 1 means that the body is an LZ4 block preceded by its size. Flag 2 marks a control message, which the
+transport handles itself. Flag 4 means that the body continues in the next frame. Nesting depth and size are limited,
+and the size limit also applies after decompression. CBOR tags are refused, because some have unbounded decoding cost.
 """
 
 from __future__ import annotations
@@ -19,22 +18,25 @@ import lz4.block  # type: ignore[import-untyped] # it comes without types
 import msgspec
 
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
-"""The size limit of a frame, also after decompression. Every entry that a cluster accepts fits."""
+"""The maximum size of a frame, before and after decompression. Any entry that a cluster accepts fits in one frame."""
 VALUE_BYTES_MAX: Final = 640 * 1024 * 1024
-"""The size limit of a multi-frame value. A standalone node may have stored larger entries than a cluster accepts."""
+"""The maximum size of a value that spans several frames.
+
+Such values occur because a node may have stored larger entries while standalone than a cluster accepts.
+"""
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
 
 _LZ4, _CONTROL, _CONTINUED = 1, 2, 4
 _HEAD: Final = Struct(">IB")
-_SIZE: Final = Struct("<I")  # as python-lz4 puts it before a block
+_SIZE: Final = Struct("<I")  # the size prefix that python-lz4 puts before a block
 _LZ4_RATIO_MAX: Final = 255
-"""The highest ratio that the LZ4 block format allows. A larger declared size would only waste memory."""
+"""The highest compression ratio that LZ4 can achieve. A block that declares more is refused, to save memory."""
 _PAYS: Final = 7 / 8
 
 
 class FrameError(ValueError):
-    """A frame that was received or is to be sent is invalid or exceeds the limits. The connection cannot continue."""
+    """An incoming or outgoing frame is invalid or exceeds the limits. The connection cannot continue."""
 
 
 class ControlMessage(NamedTuple):
@@ -49,7 +51,7 @@ def pack(message: Any) -> Any:
 
 
 def unpack(value: Any, kind: Any) -> Any:
-    """Inverse of `pack`; `kind` is a struct, or a union of tagged ones. Raises FrameError."""
+    """Reverse `pack`. `kind` is a struct type or a union of tagged struct types. Raises FrameError."""
     try:
         return msgspec.convert((value,), _holder_of(kind), builtin_types=(bytes,)).value
     except (msgspec.ValidationError, UnicodeError, RecursionError, OverflowError) as error:
@@ -58,7 +60,7 @@ def unpack(value: Any, kind: Any) -> Any:
 
 @cache
 def _holder_of(kind: Any) -> Any:
-    """A struct with one field of type `kind`. msgspec caches its analysis of a struct, but not of a bare union."""
+    """Wrap `kind` in a one-field struct type, because msgspec caches its analysis of structs but not of unions."""
     return msgspec.defstruct("Holder", [("value", kind)], array_like=True)
 
 
@@ -93,7 +95,7 @@ def _pieces(body: bytes, flags: int) -> Iterator[bytes | memoryview]:
 class Decoder:
     """Splits a byte stream into values. `bytes_max` limits the frame size and may be raised between frames.
 
-    A value may span several frames only if frames of the maximum size are allowed.
+    A value may span several frames only once `bytes_max` has reached `FRAME_BYTES_MAX`.
     """
 
     def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
@@ -114,7 +116,7 @@ class Decoder:
         self._parts.append(data)
         self._waiting_bytes += len(data)
         if self._waiting_bytes < self._wanted_bytes:
-            return []  # pieces are joined only when complete, to avoid quadratic cost
+            return []  # join the parts only when the frame is complete, to avoid quadratic cost
         whole = b"".join(self._parts) if len(self._parts) > 1 else data
         values, at = [], 0
         self._wanted_bytes = _HEAD.size
@@ -180,7 +182,7 @@ def _refuse(*_args: object) -> NoReturn:
 
 
 _NO_TAGS: Final[dict[str, Any]] = {
-    # Tags that the decoder knows do not reach the hook.
+    # cbor2 does not call `tag_hook` for its built-in tags, so they must be overridden one by one.
     "semantic_decoders": dict.fromkeys((*range(1100), 43000, 55799), _refuse),
     "tag_hook": _refuse,
 }

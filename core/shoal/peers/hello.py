@@ -16,7 +16,7 @@ _TEXT_MAX: Final = 256
 _INCARNATION_BYTES_MAX: Final = 64
 _RUN_BYTES_MAX: Final = 16
 STARTS_MAX: Final = 32
-"""How many starts of a data directory are reported to peers."""
+"""The maximum number of its recent process starts that a node reports to peers."""
 KNOWN_MAX: Final = 64
 """The maximum number of other nodes' addresses in a hello."""
 
@@ -32,17 +32,17 @@ FORGOTTEN: Final = "forgotten"
 COPIED: Final = "copied"
 """Refusal reason: another process with the member's identity is connected."""
 MOVED: Final = "other-hardware"
-"""Refusal reason: the member runs on other hardware than before, and no operator has accepted that yet."""
+"""Refusal reason: the member's hardware has changed, and no operator has accepted the change yet."""
 SAME_NAME: Final = "same-name"
 """Refusal reason: the node has the same name as the node that it connected to."""
 
 
 class Hardware(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a node's machine by `digests` of its serial numbers (shoal.system.hardware). A container has none.
+    """Identifies a node's machine by `digests` of its serial numbers (shoal.system.hardware).
 
-    `waits` means that the node has learned that its hardware has changed, and `accepted` that an operator has
-    confirmed the change. `accepts` holds the digests of another node, whose change an operator has just
-    confirmed on this one.
+    `digests` is empty in a container. `waits` means that the node has learned that its hardware has changed, and
+    `accepted` means that an operator has confirmed the change. If an operator has just used this node to confirm the
+    hardware change of another node, `accepts` contains that other node's digests.
     """
 
     digests: tuple[bytes, ...] = ()
@@ -52,11 +52,12 @@ class Hardware(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a node's process, because a cloned card has the same name, key and incarnation as the original.
+    """Identifies a node's process, so that a node on a cloned SD card can be told from the original.
 
-    `run` holds random bytes drawn at each start, and `boot` counts the starts of the data directory. A node
-    that lost acknowledged entries sets `forgot` until the cluster has made it a learner. `starts` lists the
-    `boot` and `run` of recent starts. An earlier release sends none of this, so its `boot` is 0.
+    A clone has the same name, key and incarnation as the original. `run` is random bytes drawn at each start, and
+    `boot` counts the starts of the data directory. A node that lost acknowledged entries sets `forgot` until the
+    cluster has made it a learner. `starts` lists the `boot` and `run` of recent starts. Earlier releases send none of
+    these fields, so their `boot` is 0.
     """
 
     run: bytes = b""
@@ -67,10 +68,11 @@ class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The first message in each direction: the sender's identity and addresses, and whether it is `empty`.
+    """The first message in each direction: the sender's identity and addresses, and whether the sender is `empty`.
 
     `feature_level` is the latest level that the sender's release supports. `known` lists `HOST:PORT` addresses at which
-    other nodes of the cluster may be found. Earlier releases neither send nor read them. Add new fields at the end.
+    other nodes of the cluster may be found; earlier releases neither send nor read this field. Add new fields at the
+    end.
     """
 
     version: int
@@ -86,13 +88,13 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
-    """Confirms to the dialling node that it is trusted and that its messages are read from now on."""
+    """Tells the dialling node that the acceptor trusts it and will process its messages from now on."""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
-    """Why the connection is closed: a code such as `stranger`, and a sentence for the operator.
+    """The reason for closing a connection: a code such as `stranger`, and a sentence for the operator.
 
-    For a node that has lost entries, `number` is the highest boot number known for it.
+    If the refused node has lost entries, `number` is the highest boot counter that the sender has seen from that node.
     """
 
     reason: str
@@ -117,10 +119,10 @@ AnyControlMessage: TypeAlias = Hello | Welcome | Refusal | Ping | Pong
 
 
 class PeerSeen(msgspec.Struct, frozen=True):
-    """A node authenticated by its certificate, with its hello, its key and the connection's `HOST:PORT`.
+    """A peer authenticated by its certificate, with its hello, its key hash and the connection's `HOST:PORT`.
 
-    `reached` is the address at which this node connected to it, or empty if it never did. It may differ from the
-    addresses that the node advertises.
+    `reached` is the address at which this node dialled the peer, or empty if it never did. That address may differ from
+    the addresses that the peer advertises.
     """
 
     hello: Hello
@@ -130,15 +132,15 @@ class PeerSeen(msgspec.Struct, frozen=True):
 
     @property
     def announced_addresses(self) -> tuple[str, ...]:
-        """The addresses in the node's hello.
+        """The addresses in the peer's hello, or the connection's remote address if the hello lists none.
 
-        Without any, the connection's address, which may not accept connections.
+        The peer may not be listening on that remote address.
         """
         return self.hello.addresses or (self.address,)
 
     @property
     def addresses_to_try(self) -> tuple[str, ...]:
-        """The addresses to connect to. The one that has worked comes first, because it also works with mapped ports."""
+        """The addresses to dial. `reached` comes first, because it is known to work even behind port mapping."""
         return tuple(dict.fromkeys((*([self.reached] if self.reached else ()), *self.announced_addresses)))
 
 

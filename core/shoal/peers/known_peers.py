@@ -51,7 +51,7 @@ class KnownPeers:
         return tuple(self._peers[node_id] for node_id in sorted(self._peers))
 
     def restore(self, peers: Sequence[KnownPeer]) -> None:
-        """Add the peers saved by an earlier process. Newer information takes precedence."""
+        """Add the peers saved by an earlier process, without overwriting peers that are already known."""
         self._peers = {peer.node_id: peer for peer in peers[:PEERS_MAX]} | self._peers
 
     def remember(self, node_id: str, addresses: Sequence[str]) -> None:
@@ -72,7 +72,7 @@ class KnownPeers:
 
 
 def load_peers(data_dir: Path) -> tuple[KnownPeer, ...]:
-    """The peers in the file. A missing or invalid file yields none, and an invalid one is logged. Blocks."""
+    """Load the saved peers, with blocking I/O. A missing or invalid file gives no peers. Invalid files are logged."""
     path = data_dir / PEERS_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:
@@ -108,7 +108,10 @@ def _is_address(text: str) -> bool:
 
 
 def next_boot(data_dir: Path, above: int = 0) -> int:
-    """Count this start of the data directory and return its number, which exceeds `above`. Blocks. Raises OSError."""
+    """Increment and return the data directory's boot counter, making it greater than `above`.
+
+    Does blocking I/O. Raises OSError.
+    """
     path = data_dir / BOOTS_FILE
     try:
         before = int(path.read_bytes()[:20])

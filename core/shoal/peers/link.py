@@ -31,7 +31,7 @@ FAREWELL_S: Final = 1.0
 
 
 class Owner(Protocol):
-    """The transport, as its links see it."""
+    """The callbacks that a `Link` needs from the transport that owns it."""
 
     @property
     def cluster_id(self) -> str:
@@ -44,7 +44,10 @@ class Owner(Protocol):
         """Called when the TLS handshake is complete."""
 
     def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
-        """Check an authenticated node's hello. Returns a reason to close the link, or None; it may also close it."""
+        """Check an authenticated peer's hello, and return a `Refusal` or None.
+
+        This method may close the link itself.
+        """
 
     def link_ready(self, link: Link) -> None:
         """Called when both ends trust each other."""
@@ -65,7 +68,7 @@ class Owner(Protocol):
         """A factory for the protocol that takes over an HTTP or enrolment connection, or None to close it."""
 
     def link_refused(self, link: Link, refusal: Refusal) -> None:
-        """The peer has refused this node."""
+        """Called when the peer has refused this node."""
 
     def link_closed(self, link: Link) -> None:
         """Called when the connection has closed."""
@@ -75,10 +78,10 @@ class Owner(Protocol):
 
 
 class Link(asyncio.Protocol):
-    """A connection of `owner`.
+    """One connection to a peer, managed by `owner`.
 
-    `dialled` says whether this side opened it, and `wanted` which node it must then reach. With `probes`, the
-    connection closes after the hello.
+    `dialled` is true if this node opened the connection. In that case, `wanted` is the id of the node that must be at
+    the other end. With `probes`, the connection closes after the hello.
     """
 
     def __init__(
@@ -98,9 +101,9 @@ class Link(asyncio.Protocol):
         self.ready = False
         self.was_ready = False
         self.handed_over = False
-        """Whether another protocol has taken over.
+        """Whether the HTTP or enrolment protocol has taken over the connection.
 
-        It may close the transport twice, which makes the transport unusable.
+        That protocol may close the asyncio transport twice, which makes the transport unusable.
         """
         self.age_ticks = 0
         self.ended: Final = asyncio.get_running_loop().create_future()
@@ -186,13 +189,13 @@ class Link(asyncio.Protocol):
         return True
 
     def tick(self) -> None:
-        """Close the connection if it is too slow or silent. Called once a second."""
+        """Close the connection if its handshake takes too long or the peer is silent. Called once a second."""
         self.age_ticks += 1
         self._silent_ticks += 1
         if self._transport is None:
             return
         if self._transport.is_closing():
-            self._transport.abort()  # it had a second to send its last frames
+            self._transport.abort()  # the transport had a second to send its last frames
             if self.handed_over:
                 self.connection_lost(None)  # asyncio notifies only the protocol that took over
         elif self._protocol == HTTP:
@@ -206,7 +209,7 @@ class Link(asyncio.Protocol):
         elif self._silent_ticks > SILENT_TICKS:
             self.end("it is silent")
         elif self._silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
-            self._send_control(Pong(0))  # the peer's pings are queued behind its large message
+            self._send_control(Pong(0))  # keep-alive: the peer's pings are stuck behind its large message
 
     def ping(self, number: int) -> None:
         """Send a ping."""
@@ -225,7 +228,7 @@ class Link(asyncio.Protocol):
             self._transport.abort()
 
     def end(self, why: str = "") -> None:
-        """Close the connection immediately. `why`, if given, is for the local operator."""
+        """Close the connection immediately. `why`, if given, is reported to the local operator."""
         if why and not self._ending:
             self._owner.link_problem(self, f"connection closed: {why}")
         self._ending, self.ready = True, False

@@ -22,16 +22,19 @@ class _Consumer:
 
     @property
     def can_time_out(self) -> bool:
-        """Whether the consumer must settle or extend an event, or make a new call, to stay registered.
+        """Whether the consumer can time out, unless it settles or extends an event or makes a new call.
 
-        An open call counts as activity until one of its events is overdue. After that, the call proves nothing: a
-        kernel or a proxy still accepts data for a consumer that is frozen or whose machine has lost its power.
+        An open call counts as activity until one of its events is overdue. After that, the open call proves nothing,
+        because a kernel or a proxy still accepts data for a consumer that is frozen or has lost power.
         """
         return not self.busy or self.grant.late
 
 
 class Consumers:
-    """The consumers in the order in which they registered. A consumer is *busy* while it pulls or is connected."""
+    """The consumers of a subscription, in order of registration.
+
+    A *call* is one pull request or one push connection. A consumer is *busy* while its call is open.
+    """
 
     def __init__(self) -> None:
         self._known: dict[str, _Consumer] = {}
@@ -48,9 +51,10 @@ class Consumers:
         return len(self._known)
 
     def begin_call(self, name: str, now_ms: int, *, pushed: bool = False) -> None:
-        """Register a consumer that begins to pull, or that connects to have events `pushed` to it.
+        """Register a consumer that starts a pull or, if `pushed`, opens a push connection.
 
-        Raises AlreadyExists while another call with its name is open, and TooBusy if there are too many consumers.
+        Raises AlreadyExists while another call with the same consumer name is open, and TooBusy if there are too many
+        consumers.
         """
         consumer = self._known.get(name)
         if consumer is None:
@@ -70,14 +74,14 @@ class Consumers:
         consumer.grant = Grant(name, self._calls, pushed=pushed)
 
     def end_call(self, name: str, now_ms: int) -> None:
-        """End the consumer's call. It stays registered."""
+        """End the consumer's pull or push connection. The consumer stays registered."""
         consumer = self._known.get(name)
         if consumer is not None:
             consumer.busy = False
             consumer.seen_ms = now_ms
 
     def receive(self, grant: Grant, now_ms: int) -> None:
-        """Record activity: the consumer has settled or extended an event of that call."""
+        """Record that the consumer has settled or extended an event of `grant`, which counts as activity."""
         grant.last_seen_ms = now_ms
         consumer = self._known.get(grant.consumer)
         if consumer is not None:
@@ -85,19 +89,19 @@ class Consumers:
             consumer.last_activity = (grant.number, now_ms)
 
     def last_seen_ms(self, grant: Grant) -> int:
-        """When the consumer last settled or extended an event of that call or of an earlier one."""
+        """Return when the consumer last settled or extended an event of `grant` or of an earlier grant."""
         consumer = self._known.get(grant.consumer)
         number, last_seen_ms = (0, 0) if consumer is None else consumer.last_activity
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
-        """Note that a lease of that call has expired. From now on, the open call does not count as activity."""
+        """Record that a lease of `grant` has expired. The grant's open call no longer counts as activity."""
         if not grant.late and self.is_latest_call(grant) and self._known[grant.consumer].busy:
             self._known[grant.consumer].seen_ms = now_ms
         grant.late = True
 
     def is_latest_call(self, grant: Grant) -> bool:
-        """Whether the consumer is registered and has made no call after that one."""
+        """Return whether `grant` belongs to the latest call of a consumer that is still registered."""
         consumer = self._known.get(grant.consumer)
         return consumer is not None and consumer.grant is grant
 
@@ -107,15 +111,15 @@ class Consumers:
         return [] if consumer is None else sorted(consumer.leased)
 
     def active(self) -> str | None:
-        """The consumer that gets all events with strategy `single`: the one that registered first."""
+        """Return the consumer that registered first. With strategy `single`, it receives all events."""
         return next(iter(self._known), None)
 
     def is_active(self, name: str, options: SubscriptionOptions) -> bool:
-        """Whether the consumer is registered and may get events."""
+        """Return whether the consumer is registered and may receive events."""
         return self.active() == name if options.strategy == "single" else name in self._known
 
     def newly_waits_for(self, name: str) -> str | None:
-        """The active consumer, if consumer `name` has to wait for it and that has not been logged yet."""
+        """Return the active consumer that `name` waits for, or None if this wait was already reported."""
         consumer, active = self._known.get(name), self.active()
         if consumer is None or active is None or consumer.waited_for == active:
             return None
@@ -125,7 +129,7 @@ class Consumers:
     # -- leases ----------------------------------------------------------------------------------
 
     def grant(self, name: str) -> Grant:
-        """The grant of the last call of a registered consumer."""
+        """Return the grant of a registered consumer's latest call."""
         return self._known[name].grant
 
     def leased(self, name: str) -> int:
@@ -138,11 +142,11 @@ class Consumers:
         return name in self._known
 
     def add_lease(self, name: str, position: int) -> None:
-        """Count an event as leased by a registered consumer."""
+        """Record that a registered consumer has leased the event at `position`."""
         self._known[name].leased.add(position)
 
     def remove_lease(self, name: str, position: int) -> None:
-        """Remove an event from those that the consumer has leased."""
+        """Record that the consumer no longer leases the event at `position`."""
         consumer = self._known.get(name)
         if consumer is not None:
             consumer.leased.discard(position)
@@ -167,6 +171,6 @@ class Consumers:
         ]
 
     def next_timeout_ms(self, timeout_ms: int) -> int | None:
-        """The time at which the next consumer times out, if it stays inactive."""
+        """Return the earliest time at which a consumer can time out, or None if no consumer can."""
         silent = [consumer.seen_ms for consumer in self._known.values() if consumer.can_time_out]
         return min(silent) + timeout_ms if silent else None

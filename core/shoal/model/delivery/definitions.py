@@ -1,8 +1,8 @@
 """Checks the name, definition and options of a subscription before it is proposed.
 
-Definitions are normalised: equivalent selectors are encoded to the same bytes. So a repeated request to create a
-subscription can be distinguished from a request for a different subscription with the same name. What each selector
-selects is described in `selectors.py`.
+Definitions are normalised, so equivalent selectors are encoded to the same bytes. The store can therefore tell a
+repeated create request from a request for a different subscription with the same name. `selectors.py` describes what
+each selector selects.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from shoal.types import (
 )
 
 OPERATOR_PREFIX: Final = "$"
-"""In a selector for payloads, keys that begin with this are operators and never keys of the data."""
+"""In a payload selector, a key with this prefix is always an operator, never a key of the event's data."""
 
 ORDERING: Final = ("$gt", "$gte", "$lt", "$lte")
 MOST_DEPTH: Final = 64
-"""The maximum depth of a selector, regardless of the limit for events. It bounds the recursion during evaluation."""
+"""The maximum nesting depth of a selector, even if events may be nested deeper. Bounds recursion in matching."""
 
 _SELECTOR = "/selector"
 _OPERATORS = (*ORDERING, "$ne", "$in", "$exists")
@@ -59,10 +59,10 @@ _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
 
 def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -> Definition:  # noqa: A002 - the public name
-    """The normalised definition. A `start_from` of None means "beginning". Raises only InvalidRequest.
+    """Return the normalised definition. A `start_from` of None means "beginning". Raises only InvalidRequest.
 
-    The order of keys, types, tags and `$in` makes no difference, and neither do duplicates. 1.0 equals 1, a single
-    event type equals a list of that type, and "any" equals "all" for a single tag.
+    Normalisation ignores order and duplicates among keys, types, tags and the values of `$in`. It also treats 1.0 as 1,
+    a single event type as a list of that type, and "all" as "any" if there is only one tag.
     """
     if type not in _TYPES:
         raise InvalidRequest(f"type is one of {', '.join(_TYPES)}, not {_describe(type)}", pointer="/type")
@@ -73,7 +73,7 @@ def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -
 
 
 def round_numbers(definition: Definition) -> Definition:
-    """The definition in the form of feature level 1, in which numbers of selectors are rounded to doubles."""
+    """Return the definition as feature level 1 stores it, with the selector's numbers rounded to doubles."""
     if definition.type != "event_payload":
         return definition
     rounded = _encode(_members(msgspec.json.decode(definition.selector), _SELECTOR))
@@ -81,7 +81,7 @@ def round_numbers(definition: Definition) -> Definition:
 
 
 def make_options(fields: Mapping[str, Any], base: SubscriptionOptions = _DEFAULTS) -> SubscriptionOptions:
-    """Replace options of `base` with `fields`. Raises InvalidRequest with the option as the pointer."""
+    """Return `base` with the options in `fields` replaced. Raises InvalidRequest, pointing at the bad option."""
     if not isinstance(fields, Mapping):
         raise InvalidRequest(f"options must be a mapping, not {_describe(fields)}", pointer="")
     return msgspec.structs.replace(
@@ -90,7 +90,7 @@ def make_options(fields: Mapping[str, Any], base: SubscriptionOptions = _DEFAULT
 
 
 def join_options(options: Any, **named: Any) -> dict[str, Any]:
-    """Combine options from a mapping with those given by name (None: not given). Raises InvalidRequest."""
+    """Merge the `options` mapping with keyword options, where None means "not given". Raises InvalidRequest."""
     if not isinstance(options, Mapping):
         raise InvalidRequest(f"options must be a mapping, not {_describe(options)}", pointer="/options")
     for name in options:
@@ -206,7 +206,7 @@ def _check_tags(selector: Any, limits: Limits) -> Any:
 
 
 def _check_payload(selector: Any, limits: Limits) -> Any:
-    """Check a selector for payloads. `encode_value` refuses any non-JSON value and reports its location."""
+    """Check a payload selector. `encode_value` refuses any non-JSON value and reports its location."""
     if not isinstance(selector, Mapping) or not selector:
         raise InvalidRequest(
             f"selector must be an object with keys of the data, not {_describe(selector)}", pointer=_SELECTOR
@@ -227,7 +227,7 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
 
 
 def _check_count(selector: Any, limits: Limits) -> None:
-    """Refuse a selector that has more values than its size limit has bytes. This also catches cyclic values."""
+    """Refuse a selector with more than `limits.selector_bytes` values. This also catches cyclic values."""
     left = limits.selector_bytes
     waiting = [selector]
     while waiting:
@@ -258,7 +258,7 @@ def _member(value: Any, pointer: str) -> Any:
 
 
 def _exact(value: Any, pointer: str) -> Any:
-    """A value that the data must equal. Inside a list, objects are compared as a whole and have no operators."""
+    """Check a literal that the data must equal. Objects inside a list are literals too, and allow no operators."""
     if type(value) is list:
         return [_exact(each, f"{pointer}/{index}") for index, each in enumerate(value)]
     if type(value) is not dict:
@@ -295,7 +295,8 @@ def _check_in(value: Any, pointer: str) -> list[Any]:
     if type(value) is not list or not value:
         raise InvalidRequest(f"$in takes a list that is not empty, not {_describe(value)}", pointer=pointer)
     scalars = [_scalar(each, f"{pointer}/{index}") for index, each in enumerate(value)]
-    # Sorted by kind first, because true is not 1 here. Duplicates are removed first, so None is never compared.
+    # Sort by type first, so that true and 1 stay distinct. The set removes duplicates, so None is never compared with
+    # None.
     return [each for _, each in sorted({(_RANKS[type(each)], each) for each in scalars})]
 
 
@@ -328,7 +329,7 @@ def _too_large(limits: Limits) -> InvalidRequest:
 
 
 def _describe(value: Any) -> str:
-    """A short description of a value for an error message. It avoids any `repr` that could be long or fail."""
+    """Describe a value briefly for an error message, avoiding any `repr` that could be long or could fail."""
     if value is None or type(value) in (bool, float):
         return repr(value)
     if type(value) is str:

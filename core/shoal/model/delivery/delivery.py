@@ -42,17 +42,16 @@ from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.types import NackAction, SubscriptionOptions
 
 AHEAD_ITEMS: Final = 8_192
-"""How many events may be tracked besides those in flight: settled beyond the checkpoint, or ready to be leased."""
+"""The most events tracked besides those in flight. They are ready to lease, or settled beyond the checkpoint."""
 
 
 class Delivery:
-    """The delivery of a subscription on the leader, from its creation or last reset to the next reset.
+    """The delivery state of a subscription on the leader. A reset of the subscription creates a new instance.
 
-    `blocked` has the number of parked events for each stream of an ordered subscription. Events up to the position
-    `suspects_through` may have been in flight when this node or an earlier leader stopped. Each of them is *suspect*,
-    that is, a possible poison event: it may have caused the crash, so its delivery is recorded durably before it is
-    sent. `extended` maps the positions of events that consumers have extended with an earlier leader to the time until
-    which these events are reserved.
+    `blocked` maps each stream of an ordered subscription to its number of parked events. Events up to position
+    `suspects_through` may have been in flight when this node or an earlier leader stopped. Each of them is *suspect*:
+    it may have caused a crash, so its delivery is recorded durably before it is sent. `extended` covers leases that
+    were extended under an earlier leader. It maps each event's position to the time until which the event is reserved.
     """
 
     def __init__(
@@ -71,7 +70,7 @@ class Delivery:
         self.consumers = consumers or Consumers()
         self.in_flight = 0
         self.replays_wanted = True
-        """Whether there are parked events to deliver again that were not loaded yet."""
+        """Whether parked events are due for replay but have not been loaded yet."""
         self._missed_replays = False
         self._now_ms = 0
         self._passed: dict[int, Item] = {}
@@ -83,7 +82,7 @@ class Delivery:
         self.delivered = 0
         self.redeliveries = 0
         self.blocked_by_suspect = False
-        """Whether the last `lease` returned nothing because of a suspect event. Reading more events cannot help."""
+        """Whether a suspect event made the last `lease` call return nothing. If so, reading more events cannot help."""
         self._term = term
         self._failures = dict(state.attempts)
         self._suspects_through = self._suspect_replays_through = suspects_through
@@ -96,7 +95,7 @@ class Delivery:
         self._highest = 0
 
     def next_generation(self, state: SubscriptionState, blocked: Mapping[str, int] | None = None) -> Delivery:
-        """The delivery after a reset of the subscription, with the same consumers and without their leases."""
+        """Return the delivery that follows a reset of the subscription. It keeps the consumers but no leases."""
         new = Delivery(state, self._term, blocked=blocked, consumers=self.consumers.without_leases())
         new.delivered, new.redeliveries = self.delivered, self.redeliveries
         return new
@@ -117,22 +116,22 @@ class Delivery:
     # -- the state as a whole --------------------------------------------------------------------
 
     def capacity(self) -> int:
-        """How many more events can be added."""
+        """Return how many more events can be added to the window."""
         known = len(self._window) + len(self._changes.settled) + len(self._changes.early)
         return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
 
     def ready(self, consumer: str) -> int:
-        """How many events this consumer could get, including those behind an ordered event that waits for a retry."""
+        """Return how many events are ready for the consumer, including any queued behind a delayed retry."""
         return sum(self._ready_queues.ready(consumer))
 
     @property
     def waits_for_settlement(self) -> bool:
-        """Whether a full window or a reserved stream may block consumers until settled events are decided."""
+        """Whether consumers may have to wait for a settlement to free the window or a reserved stream."""
         return not self.capacity() or (self._ready_queues.keeps_streams and self.waiting > 0)
 
     @property
     def is_full(self) -> bool:
-        """Whether no event can be added unless the checkpoint moves past some that are not settled."""
+        """Whether the window is full, and can only be freed by moving the checkpoint past unsettled events."""
         return not self.capacity() and self._window.first_unsettled() is not None
 
     @property
@@ -153,15 +152,15 @@ class Delivery:
 
     @property
     def unreplicated(self) -> int:
-        """How many changes wait to be replicated."""
+        """The number of changes that have not been replicated yet."""
         return len(self._changes)
 
     def advance(self, head: int) -> None:
-        """Note that no event up to `head` matches, except those that were offered."""
+        """Record that all matching events up to position `head` have been passed to `offer`."""
         self.scanned = max(self.scanned, head)
 
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
-        """The items of those events, by stream and version, that are in the window."""
+        """Map each (stream id, version) in `events` to its item. Events outside the window are omitted."""
         return self._window.find(events)
 
     def positions(self) -> set[int]:
@@ -188,7 +187,7 @@ class Delivery:
     # -- taking events in ------------------------------------------------------------------------
 
     def offer(self, rows: Iterable[Row], scanned: int) -> None:
-        """Add matching events in ascending order. The caller has now offered all matches up to position `scanned`."""
+        """Add matching rows, given in ascending order. The caller has now offered all matches up to `scanned`."""
         for row in rows:
             position = row[POSITION]
             if position in self._changes.early:
@@ -213,7 +212,7 @@ class Delivery:
             self._keep_if_extended(item)
 
     def _keep_if_extended(self, item: Item) -> None:
-        """Do not deliver the event while a consumer that extended it with an earlier leader is still working on it."""
+        """Delay the event if its lease was extended under an earlier leader and has not expired yet."""
         due_ms = self._extended.get(item.position, 0)
         if item.state == READY and due_ms > self._now_ms:
             self._pause(item, due_ms)
@@ -245,7 +244,7 @@ class Delivery:
                 self._missed_replays = True
 
     def replay(self) -> None:
-        """Deliver parked events again, even in streams where a replayed event was parked again."""
+        """Request a replay of parked events, even in streams where an earlier replay failed and stopped."""
         self.replays_wanted = True
         self._suspect_replays_through = 0
         self._parked.resume()
@@ -260,7 +259,7 @@ class Delivery:
     # -- leasing ---------------------------------------------------------------------------------
 
     def lease(self, consumer: str, count: int, now_ms: int) -> list[Item]:
-        """Lease up to `count` ready events to a consumer. A consumer that is not registered or not active gets none."""
+        """Lease up to `count` ready events to a consumer. An unregistered or inactive consumer receives none."""
         self.blocked_by_suspect = self._isolated is not None and self._isolated.state == LEASED
         if self.blocked_by_suspect or not self.consumers.is_active(consumer, self.options):
             return []
@@ -279,7 +278,7 @@ class Delivery:
                 continue
             if item.suspect and self.in_flight and self._needs_isolation(item):
                 self.blocked_by_suspect = not taken
-                break  # later events must not overtake it
+                break  # later events must not overtake the suspect event
             self._take(item, grant)
             taken.append(item)
             if self._isolated is item:
@@ -292,7 +291,7 @@ class Delivery:
         return grant.pushed and grant.late
 
     def _share(self, consumer: str) -> int:
-        """The number of events a consumer may take, so that competing consumers get equal parts."""
+        """Return how many events the consumer may take, so that competing consumers get equal shares."""
         if self.options.strategy == "single" or self.consumers.count < 2:
             return self.options.max_in_flight
         own, shared = self._ready_queues.ready(consumer)
@@ -303,7 +302,7 @@ class Delivery:
         return item.suspect and (item.failures > 0 or not self.options.max_retries)
 
     def _count_failure(self, item: Item) -> bool:
-        """Count the failure noted in `pending_failure`. Returns whether the event was parked for it."""
+        """Add the event's `pending_failure` to its failures. Return whether the event was parked as a result."""
         reason, item.pending_failure = item.pending_failure, ""
         item.failures += 1
         if item.failures > self.options.max_retries:
@@ -326,7 +325,7 @@ class Delivery:
                 self._isolated = item
 
     def handed_out(self, items: Iterable[Item]) -> None:
-        """Count these leased events as delivered, because they are being sent to their consumer."""
+        """Update the delivery counters for leased events that are being sent to their consumer."""
         for item in items:
             self.delivered += 1
             if item.sent or item.failures:
@@ -342,7 +341,7 @@ class Delivery:
         return Lease(self._term, self.life, item.position, item.attempt)
 
     def return_leases(self, leases: Iterable[Lease]) -> None:
-        """Call `give_back` for the events whose leases are still held."""
+        """Make the events of these leases ready again. Leases that are no longer current are ignored."""
         for lease in leases:
             item = self._window.get(lease.position)
             if item is not None and lease == self.lease_of(item):
@@ -356,7 +355,7 @@ class Delivery:
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
         """Remove a consumer and make its leased events ready at once.
 
-        If the consumer was `lost`, its first leased event may be the cause, and counts as failed.
+        If the consumer was `lost`, its first leased event counts as failed, because that event may have crashed it.
         """
         self._now_ms = now_ms
         found = [self._window.get(position) for position in self.consumers.leave(consumer)]
@@ -366,27 +365,27 @@ class Delivery:
         self.give_back(items)
 
     def expire(self, now_ms: int) -> list[str]:
-        """End expired leases and retry delays, and remove consumers that have timed out. Returns their names."""
+        """End expired leases and retry delays. Remove the consumers that timed out, and return their names."""
         self._now_ms = now_ms
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
-                continue  # its deadline was extended when another lease expired
+                continue  # the expiry of an earlier lease moved this deadline
             if item.state == WAITING:
                 self._ready_queues.again(item)
             elif item.state == LEASED:
                 self._expire_lease(item)
         gone = self.consumers.timed_out(now_ms, self.options.consumer_timeout_ms)
         for name in gone:
-            self.consumers.leave(name)  # its leases stay valid until they expire
+            self.consumers.leave(name)  # the consumer's leases stay valid until they expire
         return gone
 
     def _expire_lease(self, item: Item) -> None:
         """End the lease of an event whose timeout has expired.
 
-        If the consumer has skipped the event, only this lease ends. If the consumer is working on the event but has
-        settled or extended others meanwhile, it is alive, and the timeout starts again. Otherwise the consumer may be
-        dead, and other consumers may take all events that it was sent. An event that would be parked by this failure is
-        the exception: it stays leased as long as the consumer may still be working on it.
+        If the consumer has skipped the event, only this lease ends. If the consumer is working on the event and has
+        recently settled or extended others, the timeout restarts. Otherwise the consumer may be dead, and other
+        consumers may take all events that were sent to it. As an exception, an event that this failure would park stays
+        leased as long as the consumer may still be working on it.
         """
         grant = item.grant
         self.last_expired, lapsed = item, [item]
@@ -408,10 +407,10 @@ class Delivery:
         self._take_back_behind(item)
 
     def _note_activity(self, item: Item) -> None:
-        """Note that the consumer is alive and has reached this event, because it settles or extends it.
+        """Record that the consumer is alive and has reached `item`, which it is settling or extending.
 
-        Its expired leases are renewed for events that no other consumer has taken: the consumer still has these events
-        and will process them.
+        The consumer's expired leases are renewed unless another consumer has taken their events. The consumer has
+        already received those events and will process them.
         """
         grant = item.grant
         if grant is NOBODY:
@@ -451,10 +450,9 @@ class Delivery:
                 self._settle(item)
 
     def extend(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
-        """Restart `ack_timeout_ms` for leased events, all or none. Raises the errors of `ack`.
+        """Restart `ack_timeout_ms` for leased events, all or none. Raises the same errors as `ack`.
 
-        For a lease of an earlier leader, the event is not delivered during that time, unless it was delivered again
-        already.
+        If an earlier leader issued a lease, its event is withheld for that time, unless it was already redelivered.
         """
         items, early = self._leased(leases, head)
         self._now_ms = now_ms
@@ -481,7 +479,7 @@ class Delivery:
         delay_ms: int | None = None,
         reason: str = "",
     ) -> None:
-        """Retry leased events (after `delay_ms`), park or skip them, all or none. Raises the errors of `ack`."""
+        """Retry (after `delay_ms`), park or skip leased events, all or none. Raises the same errors as `ack`."""
         items, early = self._leased(leases, head)
         if action == "skip":
             self._changes.early.update(early)
@@ -494,7 +492,7 @@ class Delivery:
             if action == "skip":
                 self._settle(item)
             elif item.state != state or (item.nacked and action == "retry"):
-                continue  # it failed together with an earlier event of its stream, or this call is a retry
+                continue  # it failed with an earlier event of its stream, or this nack is a duplicate
             elif action == "park":
                 item.failures += 1
                 self._park_stream_from(item, reason or "parked by its consumer")
@@ -504,7 +502,7 @@ class Delivery:
                 self._fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Settle all delivered events up to a position. Raises InvalidRequest if delivery has not reached it."""
+        """Settle all delivered events up to `position`. Raises InvalidRequest if delivery has not got that far."""
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
                 f"position {position} is beyond the last one that was delivered, {self._highest or 'none'}",
@@ -520,14 +518,14 @@ class Delivery:
         self._settle_all(items)
 
     def _contains(self, item: Item) -> bool:
-        """Whether the item belongs to this delivery: it is in the window, or was settled since."""
+        """Return whether the item belongs to this delivery, that is, it is in the window or has been settled."""
         return self._window.get(item.position) is item or item.state == SETTLING
 
     def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
-        """The items to settle, and the positions of events leased by an earlier leader that this node has not read yet.
+        """Resolve leases into the items to settle and the positions of *early* events.
 
-        Events that are settled already are accepted and left out, because the response to the first call may have been
-        lost.
+        An early event was leased by an earlier leader, and this node has not read it yet. The lease of a settled event
+        is ignored without an error, because the consumer may be retrying after a lost response.
         """
         held: dict[int, Item] = {}
         early: set[int] = set()
@@ -549,9 +547,9 @@ class Delivery:
         return list(held.values()), early
 
     def _is_valid(self, lease: Lease, item: Item) -> bool:
-        """Whether the lease is valid: no other consumer was given the event after it.
+        """Return whether the lease is still valid, which means that no other consumer has leased the event since.
 
-        A lease of an earlier leader is valid as long as this leader has not delivered the event.
+        A lease from an earlier leader is valid as long as this leader has not delivered the event.
         """
         if lease.life != self.life:
             return False
@@ -568,7 +566,7 @@ class Delivery:
     def _fail(self, item: Item, reason: str, pause_ms: int) -> None:
         item.failures += 1
         item.pending_failure = ""
-        item.taken = True  # it may have been delivered by an earlier leader only
+        item.taken = True  # still False if only an earlier leader delivered the event
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
@@ -596,7 +594,7 @@ class Delivery:
                 self._park(item, "behind a parked event of its stream")
 
     def _lease(self, item: Item, grant: Grant) -> None:
-        """Lease a ready event to the consumer of the grant, which processes it after the events sent earlier."""
+        """Lease a ready event to the grant's consumer, and queue it behind the events already sent."""
         item.grant, item.state = grant, LEASED
         item.reached = item.nacked = False
         self._ready_queues.lease(item)
@@ -612,7 +610,7 @@ class Delivery:
             self._start_timeout(item)
 
     def _start_timeout(self, item: Item) -> None:
-        """Start the timeout of an event that the consumer has reached, or restart it."""
+        """Start or restart the ack timeout of an event that the consumer has reached."""
         item.reached = True
         self._window.at(item, LEASED, self._now_ms + self.options.ack_timeout_ms)
 
@@ -624,7 +622,7 @@ class Delivery:
             self._start_next(item.grant)
 
     def _withdraw(self, item: Item) -> None:
-        """End the event's lease or remove it from the ready queues. The caller decides what happens to it next."""
+        """End the event's lease, or remove the event from the ready queues. The caller sets its next state."""
         state, item.state, item.row = item.state, WAITING, None
         if state == LEASED:
             self._unlease(item)
@@ -638,7 +636,7 @@ class Delivery:
         self._window.at(item, WAITING, until_ms)
 
     def give_back(self, items: Iterable[Item]) -> None:
-        """Make leased events ready again without counting a failure. They may not have reached their consumer."""
+        """Make leased events ready again without counting a failure, since the consumer may not have seen them."""
         for item in items:
             if item.state == LEASED:
                 self._withdraw(item)
@@ -647,12 +645,12 @@ class Delivery:
                     self._record(item, item.failures, "is delivered again", replaying=True)
 
     def _take_back_behind(self, item: Item) -> None:
-        """End the leases of later events in the same stream, so that they are delivered after this one."""
+        """End the leases of later events in the stream of `item`, so that they are redelivered after `item`."""
         if item.after is not None:  # items are linked only in an ordered subscription
             self.give_back(item.later())
 
     def _settle(self, item: Item) -> None:
-        """Settle the event, whatever its state is. Its consumer keeps the stream until the settlement is decided."""
+        """Settle an event in any state. Its stream stays reserved for its consumer until the command is decided."""
         state = item.state
         if state == SETTLING:
             return
@@ -668,37 +666,37 @@ class Delivery:
             self._parked.settled(item)
 
     def _park_stream_from(self, item: Item, reason: str) -> None:
-        """Park the event, and in an ordered subscription the later events of its stream in the window."""
+        """Park the event. In an ordered subscription, also park the later events of its stream in the window."""
         self._park(item, reason)
         for behind in item.later():
             if behind.state != SETTLING:
                 self._park(behind, f"behind the parked event at position {item.position}")
 
     def _park(self, item: Item, reason: str, *, joins: bool = False) -> None:
-        """Park one event. With `joins`, it is delivered again together with the other parked events of its stream."""
+        """Park one event. With `joins`, the event is added to the ongoing replay of its stream."""
         self._withdraw(item)
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # Store the number of deliveries if it exceeds the failures, so that a later delivery gets a new lease.
+        # Store the delivery count if it exceeds the failure count, so that no lease token is issued twice.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:
             self._parked.parked(item, joins=joins)
 
     def _record(self, item: Item, failures: int, reason: str, *, replaying: bool) -> None:
-        """Replicate the number of failures. A parked event with `replaying` false stays parked after a crash."""
+        """Queue the failure count for replication. Unless `replaying`, a replayed event stays parked after a crash."""
         if item.replay:
             self._changes.park[item.position] = parked(item, reason, failures=failures, replaying=replaying)
         else:
             self._changes.attempts[item.position] = failures
 
     def _pass_unsettled(self, through: int) -> None:
-        """Let the checkpoint move past the unsettled events up to a position.
+        """Let the checkpoint move past the unsettled events up to position `through`.
 
-        The first unsettled event holds the checkpoint back, and every settled event after it has to be remembered. So
-        the unsettled events are recorded as parked ones that are being delivered again. They keep their leases and
-        retry delays. Those that were never delivered are removed from the window, and read again when it has capacity.
+        An unsettled event holds the checkpoint back, which forces every later settled event to be tracked. So the
+        unsettled events are recorded as parked events under replay. They keep their leases and retry delays. Events
+        that were never delivered are removed from the window, and are read again when the window has room.
         """
         for item in list(self._window.through(through)):
             if item.state == READY and item.attempt == item.failures:
@@ -712,16 +710,16 @@ class Delivery:
                 self._record(item, item.failures, PASSED, replaying=True)
 
     def expect_skipped(self, streams: Mapping[int, str]) -> None:
-        """Note the streams, by position, of parked events that a command is about to remove.
+        """Record the parked events that a skip command will remove. `streams` maps positions to stream ids.
 
-        They block their streams until `unparked`, because the command may fail, or be decided after its caller timed
-        out.
+        The events block their streams until `unparked` is called, because the command may fail, or may be decided after
+        its caller has timed out.
         """
         if self.options.ordered:
             self._parked.skipping.update(streams)
 
     def unparked(self, positions: Iterable[int]) -> None:
-        """Note that a command has removed parked events. Those in the window are counted when they are settled."""
+        """Record that a command removed parked events. Any still in the window block their stream until settled."""
         for position in positions:
             stream_id = self._parked.skipping.pop(position, None)
             if stream_id is not None and self._window.get(position) is None:
@@ -738,7 +736,7 @@ class Delivery:
     # -- replication -----------------------------------------------------------------------------
 
     def take_settlement(self) -> Settlement:
-        """All changes since the last settlement, to be proposed as one command. Only one may be in flight."""
+        """Return all changes since the last settlement, for one command. Only one settlement may be in flight."""
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
             self._pass_unsettled(through)
@@ -746,7 +744,7 @@ class Delivery:
         return self._changes.begin(max(self.checkpoint, self.scanned if first is None else first - 1))
 
     def confirm(self) -> None:
-        """Note that the current settlement was decided."""
+        """Record that the settlement in flight was decided."""
         settlement = self._end_settlement(decided=True)
         for position, (state, _) in settlement.before.items():
             item = self._window.get(position)
@@ -760,10 +758,10 @@ class Delivery:
             self.replays_wanted = True
 
     def revert(self, now_ms: int) -> None:
-        """Note that the current settlement was not decided, or that its outcome is unknown.
+        """Undo the settlement in flight, because it was not decided or its outcome is unknown.
 
-        Leases continue, and all other events become ready again. For a while, more than `max_in_flight` events may be
-        leased.
+        Its events keep their leases if those are still valid, and otherwise become ready again. For a while, more than
+        `max_in_flight` events may be leased.
         """
         settlement = self._end_settlement(decided=False)
         park = {each.position: each for each in settlement.park}

@@ -1,7 +1,7 @@
 """Lease tokens, each of which identifies one delivery of one event.
 
-A token has the leader's term, the subscription's generation (`life`), the position and the attempt as hexadecimal
-numbers. It is not secret: access to the subscription is what permits settling its events.
+A token consists of four hexadecimal numbers: the leader's term, the subscription's generation (`life`), the position
+and the attempt. A token is not a secret, because the right to settle events comes from access to the subscription.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ class Lease(NamedTuple):
 
     @property
     def token(self) -> str:
-        """The text that is sent to consumers."""
+        """The lease encoded as a string, which is sent to consumers."""
         return f"{self.term:x}-{self.life:x}-{self.position:x}-{self.attempt:x}"
 
 
 def read_lease(token: object, pointer: str = "leases") -> Lease:
-    """The lease that a token stands for. Raises InvalidRequest."""
+    """Parse a lease token. Raises InvalidRequest."""
     found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
     if found is None:
         raise InvalidRequest(f"{token!r:.100} is not a lease: send it as it was delivered", pointer=pointer)

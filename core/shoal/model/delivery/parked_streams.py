@@ -1,4 +1,4 @@
-"""The streams of an ordered subscription that have parked events, and how many of those are being replayed."""
+"""Tracks the parked events of each stream in an ordered subscription, and how many are being replayed."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from shoal.model.delivery.window import Item
 
 
 class ParkedStreams:
-    """Counts the parked events of each stream, including those whose parking is not decided yet.
+    """Counts the parked events of each stream, including those whose park command is not decided yet.
 
-    A stream with parked events is *blocked*: its later events are parked too. If all of its parked events are being
-    delivered again, a later event *joins* them. Replaying a stream *stops* when a replayed event is parked once more.
+    A stream with parked events is *blocked*: its later events are parked too. If all parked events of a stream are
+    being replayed, a later event *joins* the replay. The replay of a stream *stops* when a replayed event is parked
+    again.
     """
 
     def __init__(self, totals: Mapping[str, int]) -> None:
@@ -19,27 +20,27 @@ class ParkedStreams:
         self._joined: set[int] = set()
         self._stopped: set[str] = set()
         self.skipping: dict[int, str] = {}
-        """The streams, by position, of parked events for which a skip was proposed and may still be decided."""
+        """Maps the position of each parked event with a pending skip command to the event's stream id."""
 
     def blocks(self, stream_id: str) -> bool:
         """Whether the stream has parked events."""
         return stream_id in self._counts
 
     def stops(self, stream_id: str) -> bool:
-        """Whether no more parked events of the stream are to be delivered again for now."""
+        """Return whether the replay of the stream has stopped because a replayed event was parked again."""
         return stream_id in self._stopped
 
     def resume(self) -> None:
-        """Allow replaying for all streams in which it had stopped."""
+        """Allow all stopped replays to continue."""
         self._stopped.clear()
 
     def joins(self, stream_id: str) -> bool:
-        """Whether a later event of the stream is to be delivered after the parked ones that are being replayed."""
+        """Return whether all parked events of the stream are being replayed, so that a new event joins the replay."""
         total, replaying = self._counts.get(stream_id, (0, 0))
         return 0 < total == replaying
 
     def parked(self, item: Item, *, joins: bool) -> None:
-        """Count a parked event. If it was being replayed, replaying its stream stops."""
+        """Record that an event was parked. If the event was being replayed, stop the replay of its stream."""
         if item.replay:
             self._stopped.add(item.stream_id)
             self._count(item.stream_id, 0, -1)
@@ -61,17 +62,17 @@ class ParkedStreams:
             self._joined.discard(item.position)
 
     def replayed(self, item: Item) -> None:
-        """Count a parked event that is being delivered again."""
+        """Record that a parked event is being replayed."""
         if item.position not in self._joined:
             self._count(item.stream_id, 0, 1)
         self._joined.discard(item.position)
 
     def settled(self, item: Item) -> None:
-        """Stop counting a replayed event that was settled."""
+        """Remove a replayed event from the counts, because it was settled."""
         self._count(item.stream_id, -1, -1)
 
     def skipped(self, stream_id: str) -> None:
-        """Stop counting a skipped event that was not being replayed."""
+        """Remove a parked event from the stream's count, because it was skipped without being replayed."""
         self._count(stream_id, -1, 0)
         if not self.blocks(stream_id):
             self._stopped.discard(stream_id)
@@ -87,5 +88,5 @@ class ParkedStreams:
         total += more
         if total > 0:
             self._counts[stream_id] = (total, replaying + more_replaying)
-        else:  # possibly below zero: events that were parked before the subscription was ordered were not counted
+        else:  # `total` can be negative, because events parked before `ordered` was set were never counted
             self._counts.pop(stream_id, None)

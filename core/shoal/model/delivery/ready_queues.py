@@ -1,9 +1,9 @@
-"""The queues of ready events in a delivery window, and which event a consumer gets next.
+"""The queues of ready events in a delivery window, which determine the event that a consumer gets next.
 
-With strategy `by_stream` or with `ordered`, each stream has a lane of its own. A lane is either in the queue that all
-consumers may take from, or in the queue of the one consumer that has leased events of the stream. So no search ever has
-to skip events that are reserved for others. Otherwise there is a single lane. Redeliveries come first, followed by the
-other events in the order of their positions.
+Events wait in *lanes*. With strategy `by_stream` or with `ordered`, each stream has its own lane; otherwise there is a
+single lane. A stream's lane is either in the queue shared by all consumers, or in the private queue of the consumer
+that has leased events of that stream. A search therefore never has to skip events that are reserved for other
+consumers. Redeliveries come first, followed by the other events in order of position.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from shoal.model.delivery.window import LEASED, READY, SETTLING, Item, Window
 from shoal.types import SubscriptionOptions
 
 ANYBODY: Final = ""
-"""Used in place of a consumer's name, which is never empty."""
+"""Stands for "any consumer" in place of a consumer name. Real names are never empty."""
 SPARE_PLACES: Final = 64
 
 Place = tuple[int, int, str]
-"""A lane's sort key: 0 if its first event is a redelivery, else 1; that event's position; and the lane's name."""
+"""A lane's sort key: (0 for a redelivery or else 1, position, lane name), taken from the lane's first event."""
 
 
 class _Lane:
-    """The ready items of one stream, or of all streams. `size` counts all of its items, `ready` the ready ones."""
+    """The ready items of one stream, or of all streams. `size` counts items in any state, `ready` only ready ones."""
 
     __slots__ = ("again", "fresh", "holders", "home", "place", "ready", "size")
 
@@ -38,7 +38,7 @@ class _Lane:
         self.size = 0
 
     def first(self, *, in_order: bool = False) -> Item | None:
-        """The first ready item: by position if `in_order`, and otherwise with redeliveries first."""
+        """Return the first ready item. Redeliveries come first, unless `in_order` asks for strict position order."""
         again, fresh = self._first_again(), None
         if again is None or in_order:
             fresh = self._first_fresh()
@@ -63,7 +63,7 @@ class _Lane:
         return None
 
     def owner(self) -> str | None:
-        """The only consumer that may take from the lane, ANYBODY if all may, or None if nobody may."""
+        """Return the only consumer that may take from the lane, ANYBODY if all may, or None if none may."""
         if not self.holders:
             return ANYBODY
         return next(iter(self.holders)) if len(self.holders) == 1 else None
@@ -72,7 +72,7 @@ class _Lane:
 class ReadyQueues:
     """The ready items of a window.
 
-    The caller reports each change of an item's state, and leases what `first` returns.
+    The caller must report each change of an item's state. It calls `first` to find the next item to lease.
     """
 
     def __init__(self, options: SubscriptionOptions) -> None:
@@ -85,9 +85,9 @@ class ReadyQueues:
 
     @classmethod
     def of(cls, options: SubscriptionOptions, window: Window, held: set[int]) -> ReadyQueues:
-        """The queues for an existing window.
+        """Build the queues for an existing window.
 
-        `held` has the positions of settling items whose consumers keep their streams.
+        `held` lists the positions of settling items whose streams are still reserved for their consumers.
         """
         queues = cls(options)
         for item in window:
@@ -107,7 +107,7 @@ class ReadyQueues:
         return self._by_stream
 
     def ready(self, consumer: str) -> tuple[int, int]:
-        """How many items wait for this consumer only, and how many for any consumer.
+        """Return two counts: the ready items reserved for this consumer, and those available to any consumer.
 
         In an ordered stream, all items behind the first ready one are counted too.
         """
@@ -117,9 +117,9 @@ class ReadyQueues:
         return self._ready.get(consumer, 0), self._ready.get(ANYBODY, 0)
 
     def begin_call(self) -> None:
-        """Begin a call that leases items.
+        """Start a new batch of leases.
 
-        In an ordered stream, only items leased in the same call may follow each other.
+        Several items of an ordered stream may be leased at once only if they belong to the same batch.
         """
         self._call += 1
 
@@ -136,13 +136,13 @@ class ReadyQueues:
             item = lane.first(in_order=self._ordered)
             if item is None or not self._ordered or self._follows(item):
                 return item
-            self._place(lane, None, None)  # until the items before it are settled or ready again
+            self._place(lane, None, None)  # dequeue the lane until its earlier items are settled or ready
 
     def may_return(self, item: Item) -> bool:
-        """Whether a ready item can be leased again to the consumer that had it, before its turn.
+        """Return whether a ready item may be leased back to its previous consumer, bypassing the queue.
 
-        No other consumer may have its stream. In an ordered subscription, the unsettled item before it must have been
-        sent to the same consumer by the same call.
+        The item's stream must not be reserved for another consumer. In an ordered subscription, any unsettled
+        predecessor of the item must be leased under the same grant.
         """
         if not self._by_stream:
             return True
@@ -159,7 +159,7 @@ class ReadyQueues:
         self._lane(item).size += 1
 
     def remove(self, item: Item) -> None:
-        """Forget a settled item that no consumer holds."""
+        """Forget a settled item that no longer reserves its stream for a consumer."""
         lane = self._lane(item)
         lane.size -= 1
         if not lane.size:
@@ -175,7 +175,7 @@ class ReadyQueues:
             self._update_place(item, lane)
 
     def again(self, item: Item) -> None:
-        """Add an item that is to be delivered again, before all that were not delivered yet."""
+        """Queue an item for redelivery, ahead of all items that have never been delivered."""
         item.state = READY
         lane = self._lane(item)
         if not item.queued:
@@ -185,7 +185,7 @@ class ReadyQueues:
         self._update_place(item, lane)
 
     def lease(self, item: Item) -> None:
-        """Dequeue an item that has just been leased. Its consumer holds the stream."""
+        """Dequeue an item that has just been leased, and reserve its stream for its consumer."""
         lane = self._lane(item)
         self._count(lane, -1)
         item.call = self._call
@@ -201,22 +201,22 @@ class ReadyQueues:
         self._update_place(item, lane)
 
     def let_pass(self, item: Item) -> None:
-        """Note that a leased item is settled, though not durably.
+        """Record that a leased item is settled, though not yet durably.
 
-        The next item of its stream may go to the same consumer.
+        The next item of the stream may now go to the same consumer.
         """
         if self._ordered:
             self._update_place(item, self._lane(item))
 
     def hold(self, item: Item) -> None:
-        """Increase the number of items that reserve the item's stream for its consumer."""
+        """Add one reservation of the item's stream for the item's consumer."""
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
             self._update_place(item, lane)
 
     def free(self, item: Item) -> None:
-        """Decrease the number of items that reserve the item's stream for its consumer."""
+        """Release one reservation of the item's stream for the item's consumer."""
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] -= 1
@@ -242,7 +242,7 @@ class ReadyQueues:
             self._ready[lane.home] = self._ready.get(lane.home, 0) + more
 
     def _update_place(self, item: Item, lane: _Lane) -> None:
-        """Move the lane to the queue and the place where it belongs now."""
+        """Recompute the lane's queue and sort key, and move the lane accordingly."""
         if not self._by_stream:
             return
         first = lane.first(in_order=self._ordered)
@@ -276,7 +276,7 @@ class ReadyQueues:
             self._ready[home] = self._ready.get(home, 0) + lane.ready
 
     def _head(self, home: str) -> Place | None:
-        """The first place in the queue that is not outdated."""
+        """Return the first valid sort key in the queue of `home`, discarding outdated keys before it."""
         queue = self._queues.get(home)
         while queue:
             if self._is_current(home, queue[0]):
@@ -298,7 +298,7 @@ class ReadyQueues:
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 
     def _follows(self, item: Item) -> bool:
-        """Whether all earlier items of the stream are settled, or are leased to the same consumer by this call."""
+        """Return whether all earlier items of the stream are settled or were leased in the current batch."""
         before = item.before
         while before is not None and before.state == SETTLING:
             before = before.before

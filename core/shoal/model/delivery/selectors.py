@@ -1,13 +1,13 @@
-"""Compiles the definition of a subscription into a predicate over rows, and into what an index can select.
+"""Compiles the definition of a subscription into a predicate over rows and a filter that indexes can serve.
 
-A row is selected if it belongs to `stream_id` (if there is one), passes `selection`, and passes `residual` (if there is
-one). `matches` tests all of that in one call. Definitions must have been checked by `definitions.py`.
+A row is selected if it belongs to `stream_id` (if set), passes `selection`, and passes `residual` (if set). `matches`
+tests all three in one call. Definitions must have been checked by `definitions.py`.
 
-Data matches a selector for payloads if it has every key of the selector with an equal value. The number 1 equals 1.0,
-but neither true nor "1". Numbers are compared as doubles, unless the number in the selector has more digits than a
-double holds. An object in the selector is matched in the same way against an object in the data, while lists, and
-objects inside them, must be equal as a whole. Strings are ordered by code point, and values of different kinds have no
-order.
+An event's data matches a payload selector if the data has every key of the selector with an equal value. The number 1
+equals 1.0, but neither true nor "1". Numbers are compared as doubles, unless the number in the selector is more precise
+than a double. A nested object in the selector is matched by the same rules. Lists, and objects inside lists, must be
+equal as a whole. Strings are ordered by code point, and values of different types have no order.
+
 Every operator except `$exists: false` requires that its key exists.
 """
 
@@ -49,11 +49,11 @@ _MISSING: Final = _Missing()
 
 
 class Selector(msgspec.Struct, frozen=True):
-    """A compiled definition. `matches` never raises for a stored row, whatever its payload is.
+    """A compiled subscription definition. `matches` never raises for a stored row, whatever its payload is.
 
-    `selection` is the part that indexes can decide, and `residual` is the rest, or None. `routes` lists the streams,
-    stream id prefixes, patterns, types or tags for whose new rows `matches` must be called. The route "any" stands for
-    all rows.
+    `selection` is the part of the test that indexes can evaluate, and `residual` is the rest, or None. `routes` narrows
+    down which new rows must be tested with `matches`. Each route names a stream, a stream id prefix, a pattern, an
+    event type or a tag. The route "any" stands for all rows.
     """
 
     matches: RowTest
@@ -97,7 +97,7 @@ def _tagged(wanted: Any) -> Selector:
     if isinstance(wanted, list):
         return _filtered(EventFilter(tags=tuple(wanted)), tuple(("tag", tag) for tag in wanted))
     tags = tuple(wanted["all"])
-    # The tag with the fewest events would be best. A longer one is likely to be more specific.
+    # One tag is enough for routing. The rarest would be best, and the longest is likely to be rare.
     return _filtered(EventFilter(tags=tags, tags_match="all"), (("tag", max(tags, key=len)),))
 
 
@@ -123,7 +123,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
     def residual(row: Row) -> bool:
         try:
             data = decode(row[DATA], row[CONTENT_TYPE])
-        except MemoryError:  # this is not the event's fault, so the event must not be skipped
+        except MemoryError:  # not a defect of the event, so the event must not be skipped
             raise
         except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
             return False
@@ -136,7 +136,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
 
 
 def _all_members(wanted: dict[str, Any]) -> _Test:
-    """Tests whether a value is an object with all `wanted` members. Other members do not matter."""
+    """Return a test for an object that has all `wanted` members. Other members are ignored."""
     tests = [test for key, value in wanted.items() for test in _member_tests(key, value)]
 
     def test(value: Any) -> bool:
@@ -152,7 +152,7 @@ def _all_members(wanted: dict[str, Any]) -> _Test:
 
 
 def _member_tests(key: str, wanted: Any) -> list[tuple[str, _Test]]:
-    """The tests for the member `key`: one for a value, or one for each operator."""
+    """Return the tests for the member `key`: one test for a literal value, or one test per operator."""
     if type(wanted) is not dict:
         return [(key, _equal(wanted))]
     if wanted and all(name.startswith(OPERATOR_PREFIX) for name in wanted):
@@ -178,7 +178,7 @@ def _ordered(holds: Callable[[Any, Any], bool], operand: Any) -> _Test:
 
 
 def _compared(holds: Callable[[Any, Any], bool], wanted: float | Decimal) -> _Test:
-    """Compares numbers as doubles, or exactly if `wanted` has more digits than a double holds."""
+    """Return a test that compares a number with `wanted`: exactly if `wanted` is a Decimal, else as doubles."""
 
     def exactly(value: Any) -> bool:
         if type(value) is float:

@@ -15,7 +15,7 @@ from shoal.model.machine.commands import Parked
 
 REASON_CHARS: Final = 1_000
 SETTLED_AHEAD: Final = 2_048
-"""How many events may be settled beyond the checkpoint before the checkpoint moves past unsettled ones."""
+"""The most events that may be settled beyond the checkpoint. Above this, the checkpoint skips unsettled events."""
 
 # These reasons are stored with parked events.
 ENDED_THE_NODE: Final = "the node ended while it was being delivered"
@@ -23,7 +23,7 @@ PASSED: Final = "not settled yet, while much was that comes after it"
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """The content of a `Settle` command. `before` has each item's previous state and due time, by position."""
+    """The content of a `Settle` command. `before` maps each item's position to its previous state and due time."""
 
     checkpoint: int
     settled: list[int]
@@ -36,7 +36,8 @@ class Settlement(msgspec.Struct, frozen=True):
 class UnreplicatedChanges:
     """The changes that are not replicated yet, and the events that are settled beyond the checkpoint.
 
-    `early` has the positions of events that were settled by leases of an earlier leader before this node has read them.
+    `early` contains the positions of events that this node has not read yet, but that consumers have already settled
+    with leases from an earlier leader.
     """
 
     def __init__(self, checkpoint: int, settled: Iterable[int]) -> None:
@@ -51,7 +52,7 @@ class UnreplicatedChanges:
         self._in_flight: Settlement | None = None
 
     def __len__(self) -> int:
-        """How many changes wait for the next settlement. `early` positions also count while they are in flight."""
+        """Return the number of changes for the next settlement, including `early` positions already in flight."""
         return len(self._pending) + len(self.park) + len(self.attempts) + len(self.early)
 
     @property
@@ -60,9 +61,9 @@ class UnreplicatedChanges:
         return len(self._pending) + (len(self._in_flight.before) if self._in_flight else 0)
 
     def held(self) -> set[int]:
-        """Positions of settling items that were leased.
+        """Return the positions of settling items that were leased.
 
-        Their consumers keep the streams until the command is decided.
+        Their streams stay reserved for their consumers until the command is decided.
         """
         in_flight = self._in_flight.before if self._in_flight else {}
         return {
@@ -73,7 +74,7 @@ class UnreplicatedChanges:
         }
 
     def settle(self, item: Item, state: int, due_ms: int) -> None:
-        """Note that the item is settled. To park it, the caller adds it to `park` afterwards."""
+        """Record that the item is settled. To park the item, the caller then adds it to `park`."""
         self._pending[item.position] = (state, due_ms)
         self.attempts.pop(item.position, None)
         self.park.pop(item.position, None)
@@ -81,11 +82,11 @@ class UnreplicatedChanges:
             self._unpark.add(item.position)
 
     def is_settled(self, position: int) -> bool:
-        """Whether an event that is not in the window is settled, durably or not yet."""
+        """Return whether an event outside the window is settled, even if not yet durably."""
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:
-        """The position to which the checkpoint should be forced, if too many events are settled beyond it."""
+        """Return where to force the checkpoint if too many events are settled beyond it, or else None."""
         return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
 
     # -- one settlement at a time ----------------------------------------------------------------
@@ -106,7 +107,7 @@ class UnreplicatedChanges:
         return self._in_flight
 
     def end(self, *, decided: bool) -> Settlement:
-        """End the current settlement, and apply it to the checkpoint if it was decided."""
+        """End and return the settlement in flight. If it was `decided`, advance the checkpoint."""
         settlement, self._in_flight = self._in_flight, None
         if settlement is None:
             raise RuntimeError("no settlement is in flight")
@@ -118,7 +119,7 @@ class UnreplicatedChanges:
     def requeue(
         self, attempts: Iterable[tuple[int, int]], park: Iterable[Parked], is_settled: Callable[[int], bool]
     ) -> None:
-        """Add undecided changes to the next settlement, unless their events were settled or changed meanwhile."""
+        """Carry the changes of a failed settlement over to the next, except for events settled or changed since."""
         for position, failures in attempts:
             if not is_settled(position):
                 self.attempts.setdefault(position, failures)
@@ -137,12 +138,12 @@ class UnreplicatedChanges:
 
 
 def parked(item: Item, reason: str, *, failures: int, replaying: bool) -> Parked:
-    """The item as it is stored among the parked events."""
+    """Return the `Parked` record for an item."""
     return Parked(item.position, item.stream_id, reason[:REASON_CHARS], failures, replaying)
 
 
 def expired(leases: Iterable[Lease]) -> LeaseExpired:
-    """The error for leases that are no longer held."""
+    """Return the LeaseExpired error for these leases."""
     tokens = [lease.token for lease in leases]
     return LeaseExpired(
         f"{len(tokens)} of the leases are not held any more; nothing was settled. The events will be delivered again",

@@ -1,4 +1,4 @@
-"""The window of a subscription: its events that were read and are not durably settled, by position.
+"""The window of a subscription: the events that have been read but are not yet durably settled.
 
 The window knows nothing about consumers or commands. The order of delivery is in shoal.model.delivery.ready_queues, and
 the rules are in shoal.model.delivery.delivery.
@@ -14,26 +14,28 @@ from typing import Final
 from shoal.model.rows import Row
 
 READY: Final = 0
-"""Can be delivered now."""
+"""The event can be delivered now."""
 WAITING: Final = 1
-"""Can be delivered again at `due_ms`."""
+"""The event can be delivered again at `due_ms`."""
 LEASED: Final = 2
-"""Leased to a consumer. If the consumer has `reached` it, the lease ends at `due_ms`."""
+"""The event is leased to a consumer. Once the item's `reached` flag is set, the lease ends at `due_ms`."""
 SETTLING: Final = 3
-"""Settled or parked on this node, by a command that is not decided yet."""
+"""The event was settled or parked on this node, but the command is not decided yet."""
 
 SPARE_DUES: Final = 256
-"""How many outdated entries the heap of due times may have, beyond one for each item, before it is rebuilt."""
+"""The heap of due times is rebuilt when it exceeds twice the number of items by this many entries."""
 
 
 class Grant:
-    """The events that one call of a consumer has received: a pull, or a push connection (`pushed`) while it is open.
+    """The events sent to a consumer in one call, which is a pull request or a push connection (`pushed`).
 
-    Later calls have higher numbers. The consumer processes its events in the order in which they were sent. `current`
-    is the event that it is working on, as far as is known; `ahead` are those sent after it, some of which may no longer
-    be leased. The grant is `late` when the lease of `current` has expired and the consumer has settled nothing since.
-    Other consumers may then take the events in `lapsed`; the events that they have not taken are leased to this
-    consumer again when it becomes active.
+    Later calls have a higher `number`. The consumer processes its events in the order in which they were sent.
+    `current` is the event that the consumer is presumably working on. `ahead` lists the events sent after `current`,
+    some of which may no longer be leased.
+
+    The grant is `late` when the lease of `current` has expired and the consumer has settled nothing since. Other
+    consumers may then take the events in `lapsed`. If this consumer shows activity again, the remaining lapsed events
+    are leased back to it.
     """
 
     __slots__ = ("ahead", "consumer", "current", "lapsed", "last_seen_ms", "late", "number", "pushed")
@@ -49,7 +51,7 @@ class Grant:
         self.lapsed: list[Item] = []
 
     def advance(self) -> Item | None:
-        """Make the next event that is still leased the current one, and return it."""
+        """Set `current` to the next event that is still leased, and return that event."""
         self.current = None
         while self.ahead and self.current is None:
             item = self.ahead.popleft()
@@ -65,16 +67,20 @@ NOBODY: Final = Grant("")
 class Item:
     """One event in the window: its position, its state, and its row until it is delivered.
 
-    `failures` count towards parking. `pending_failure` is the reason for one more failure, which counts when the event
-    is delivered again and not if its consumer settles it first. `attempt` is the number of the last delivery, and
-    `grant` is the call that received it. `since` is the first of the consecutive attempts that went to that consumer.
+    `failures` counts the failed deliveries, which eventually park the event. `pending_failure` is the reason for a
+    failure that is not counted yet. It is counted on redelivery, and dropped if the consumer settles the event first.
 
-    `reached`: the consumer has come as far as this event. `nacked`: the consumer has nacked the event. `taken`: the
-    event was leased from this window. `sent`: it was sent to a consumer at least once. `replay`: it is a parked event
-    that is delivered again, and does not hold back the checkpoint. `stored`: it may be stored as parked although it is
-    not a replay. `suspect`: it may have been in flight when a node crashed, and may be a poison event. `queued`: it is
-    in the queue of events to be delivered again. `call`: the number of the `lease` call that took it last. `before` and
-    `after` are its neighbours in the stream if the subscription is ordered.
+    `attempt` is the number of the latest delivery, and `grant` is the consumer call that received it. The same consumer
+    has received all attempts from `since` on. `call` is the number of the `lease` call that last took the event. In an
+    ordered subscription, `before` and `after` are the event's neighbours in its stream.
+
+    `reached` means that the consumer has worked its way up to this event, and `nacked` that it has nacked the event.
+    `taken` means that the event was leased from this window, and `sent` that it was sent at least once. `queued` means
+    that the event is in the redelivery queue.
+
+    `replay` marks a parked event that is being redelivered, which does not hold back the checkpoint. `stored` marks an
+    event that is not a replay but may be stored as parked. `suspect` marks a possible poison event, which may have been
+    in flight when a node crashed.
     """
 
     __slots__ = (
@@ -163,13 +169,13 @@ class Window:
         return self._items.get(position)
 
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
-        """The items of those events, by stream and version, that are in the window."""
+        """Map each (stream id, version) in `events` to its item. Events outside the window are omitted."""
         wanted = set(events)
         keyed = (((item.stream_id, item.version), item) for item in self._items.values())
         return {key: item for key, item in keyed if key in wanted}
 
     def through(self, position: int) -> Iterator[Item]:
-        """The items up to a position, without replays."""
+        """Yield the items at or before `position`, except for replays."""
         for each in self._order:
             if each > position:
                 return
@@ -188,7 +194,7 @@ class Window:
             self._chain(item)
 
     def chain_all(self, *, chained: bool) -> None:
-        """Link the items of each stream in order, or remove these links."""
+        """If `chained`, link the items of each stream in order. Otherwise remove those links."""
         self._last.clear()
         for item in self:
             item.before = item.after = None
@@ -237,14 +243,14 @@ class Window:
         return (self._items[position] for position in self._order if not self._missing(position))
 
     def _missing(self, position: int) -> bool:
-        """Whether the item that was added at a position was removed; a replay may have taken its place."""
+        """Return whether the original item at `position` is gone. A replay at that position does not count."""
         item = self._items.get(position)
         return item is None or item.replay
 
     # -- due times -------------------------------------------------------------------------------
 
     def at(self, item: Item, state: int, due_ms: int) -> None:
-        """Set the item's state, which lasts until `due_ms`."""
+        """Put the item into `state` until `due_ms`."""
         item.state = state
         item.due_ms = due_ms
         heappush(self._due, (due_ms, item.position))
@@ -253,7 +259,7 @@ class Window:
             heapify(self._due)
 
     def overdue(self, now_ms: int) -> list[Item]:
-        """The items whose lease or retry delay has ended, by position."""
+        """Return the items whose lease or retry delay has ended, sorted by position."""
         found: dict[int, Item] = {}
         while self._due and self._due[0][0] <= now_ms:
             item = self._due_item(*heappop(self._due))
@@ -270,7 +276,7 @@ class Window:
         return None
 
     def _due_item(self, due_ms: int, position: int) -> Item | None:
-        """The item at a position, unless its due time has changed since."""
+        """Return the item that a heap entry refers to, or None if the entry is outdated."""
         item = self._items.get(position)
         return item if item is not None and item.due_ms == due_ms and _is_timed(item) else None
 

@@ -1,12 +1,13 @@
-"""A strict reader of CBOR, which accepts byte strings and what has an equivalent in JSON.
+"""A strict CBOR reader, which accepts only byte strings and the values that JSON can represent.
 
 cbor2 is not used, because it cannot limit the number of maps and arrays while it decodes: a few megabytes of empty
-arrays would exhaust the memory of a board before they could be counted. It also interprets every tag that it knows,
-such as dates and shared references, unless each one is overridden.
+arrays would exhaust the memory of a board before they could be counted. cbor2 also interprets every tag that it knows,
+such as dates and shared references, unless each tag is overridden.
 
-This reader refuses tags other than those of large integers and decimals, undefined and other simple values, infinities
-and NaN, keys that are not text, repeated keys, indefinite lengths, and bytes after the item. Integers and lengths need
-not be in their shortest form. A declared length is compared with the remaining bytes before memory is allocated for it.
+The only accepted tags are those of large integers and decimals, and the only accepted simple values are true, false and
+null. The reader refuses infinities, NaN, non-text keys, repeated keys, indefinite lengths and trailing bytes. Integers
+and lengths need not be in their shortest form. A declared length is compared with the remaining bytes before memory is
+allocated for it.
 """
 
 from __future__ import annotations
@@ -20,10 +21,10 @@ from shoal.errors import InvalidRequest
 from shoal.types import Limits
 
 MAX_CONTAINERS: Final = 1_000_000
-"""The limit of maps and arrays in one document. Empty ones take 25 (JSON) to 64 times (CBOR) their size in memory."""
+"""The most maps and arrays in a document. In memory, empty ones take 25 times their JSON size, 64 times in CBOR."""
 
 MAX_DIGITS: Final = 4300
-"""The limit of characters of an integer, including its sign, which is also that of the JSON reader."""
+"""The maximum length of an integer in characters, including its sign. The JSON reader has the same limit."""
 LEAST_INTEGER: Final = 1 - 10 ** (MAX_DIGITS - 1)
 GREATEST_INTEGER: Final = 10**MAX_DIGITS - 1
 
@@ -35,7 +36,7 @@ _PAIR = 0x82
 _GREATEST_EXPONENT = 1_000_000_000
 _SMALL = bytes(range(24))
 _MANY, _MOST = 16, 64 * 1024
-"""The number of consecutive small integers that starts a bulk read, and the largest size of such a read."""
+"""A bulk read starts after `_MANY` consecutive small integers, and reads at most `_MOST` bytes at a time."""
 _LITERALS = {20: False, 21: True, 22: None}
 _FLOATS = {25: (">e", 2), 26: (">f", 4), 27: (">d", 8)}
 
@@ -72,7 +73,7 @@ class _Reader:
         self.containers = 0
 
     def item(self, depth: int) -> Any:
-        """The next item, in which containers may be nested `depth` levels deep."""
+        """Read the next item, allowing at most `depth` levels of nested containers."""
         initial = self.raw[self.at]
         self.at += 1
         major, info = initial >> 5, initial & 31
@@ -110,7 +111,7 @@ class _Reader:
             raise _Refused("text that is not UTF-8") from None
 
     def _tagged(self, tag: int) -> int | Decimal:
-        """A number beyond 64 bits (RFC 8949, 3.4.3 and 3.4.4), in the form that the store itself writes."""
+        """Read a tagged large integer or decimal (RFC 8949, 3.4.3 and 3.4.4), in the form that the store writes."""
         if tag == _DECIMAL:
             return self._decimal()
         if tag not in (_POSITIVE, _NEGATIVE):
@@ -169,7 +170,7 @@ class _Reader:
         return items
 
     def _run(self, items: list[Any], size: int) -> None:
-        """Read a run of small numbers. The distance to look ahead doubles as long as there are only small numbers."""
+        """Read a run of small integers into `items`, doubling the look-ahead as long as the run continues."""
         ahead = _MANY
         while True:
             part = self.raw[self.at : self.at + min(size - len(items), ahead)]

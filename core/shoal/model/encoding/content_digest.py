@@ -1,9 +1,9 @@
-"""Digests of the content of events, which are equal for equal content in whatever notation it was sent.
+"""Digests of event content. Equal content has the same digest, whatever notation it was sent in.
 
 The canonical form is msgpack with sorted keys. As in JCS (RFC 8785), a float without a fraction becomes an integer. An
-integer beyond 64 bits becomes an extension with its bytes. If all digits count, so does a number that no double can
-hold. JSON and CBOR are decoded, so equal values are equal in both. Other payloads are compared by their bytes and their
-media type.
+integer beyond 64 bits becomes a msgpack extension. In an `exact` digest, a number that a double cannot represent also
+becomes an extension. JSON and CBOR are decoded first, so a value has the same digest in both. Other payloads are
+compared by their bytes and their media type.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ DIGEST_BYTES = 16
 _encode = msgspec.msgpack.Encoder(order="sorted").encode
 _decode_json = msgspec.json.decode
 _BIG, _EXACT = 1, 2
-"""Msgpack extensions for an integer beyond 64 bits, and for a number that no double can hold."""
+"""The msgpack extension codes for an integer beyond 64 bits, and for a number that a double cannot represent."""
 _INT64_MIN, _UINT64_MAX = -(1 << 63), (1 << 64) - 1
 _ANY_DEPTH = Limits(depth=1 << 30)
 _Canonical = tuple[str | None, Any]
@@ -42,10 +42,10 @@ def content_digest(
     *,
     exact: bool,
 ) -> bytes:
-    """BLAKE2b-128 of an event's content: events with equal digests are equal. Never raises for stored content.
+    """Return the BLAKE2b-128 digest by which events are compared. Never raises for stored content.
 
-    Missing metadata equals empty metadata, and missing tags equal an empty list. Unless `exact`, numbers are equal if
-    they are rounded to the same double.
+    Missing metadata equals empty metadata, and missing tags equal an empty list. Unless `exact` is set, numbers are
+    equal if they round to the same double.
     """
     described = None if metadata is None else _canonical(metadata, metadata_type, exact)
     if described == (None, {}):
@@ -57,14 +57,14 @@ def content_digest(
 
 
 def _canonical(raw: bytes, content_type: str | None, exact: bool) -> _Canonical:  # noqa: FBT001 - as above
-    """The canonical form, with the media type if the payload was not decoded."""
+    """Return (None, canonical value) for a decodable payload, and (media type, raw bytes) for any other."""
     try:
         if content_type is None or content_type == JSON:
             return None, _plain(exact_value(raw, None) if exact else _decode_json(raw), exact)
         if content_type == CBOR:
             return None, _plain(decode_cbor(raw, _ANY_DEPTH), exact)
     except (msgspec.MsgspecError, ValueError, RecursionError, InvalidRequest):
-        return content_type or JSON, raw  # this release cannot read it, so it equals only the same bytes
+        return content_type or JSON, raw  # this release cannot decode the payload, so compare its bytes
     return content_type, raw
 
 

@@ -11,13 +11,13 @@ from shoal.errors import InvalidRequest
 from shoal.types import Limits
 
 SYSTEM_PREFIX = "$"
-"""Streams whose ids begin with this are written by the store only."""
+"""Only the store itself writes to streams whose ids begin with this prefix."""
 PRIVATE_PREFIX = "$\0"
-"""Snapshots whose ids begin with this belong to the store. No client can name one, since all releases refuse NUL."""
+"""The id prefix of the store's internal snapshots. Clients cannot use it, because all releases refuse NUL in ids."""
 
 
 def check_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> None:
-    """Accept 1 to 512 bytes without NUL, except for `.` and `..`, which a URL cannot carry."""
+    """Accept 1 to 512 bytes without NUL. Refuse `.` and `..`, which cannot be used in a URL path."""
     check_text(value, limits.stream_id_bytes, pointer)
     if value in {".", ".."}:
         raise InvalidRequest(f"{pointer} must not be {value!r}: a URL cannot carry it", pointer=pointer)
@@ -85,7 +85,7 @@ def _utf8_bytes(value: str, max_bytes: int, pointer: str) -> int:
 
 
 def check_subscription_name(value: Any, limits: Limits) -> str:
-    """Accept 1 to 128 bytes without NUL, except for `.` and `..`, which a URL cannot carry. Raises InvalidRequest."""
+    """Accept 1 to 128 bytes without NUL. Refuse `.` and `..`, which do not work in a URL. Raises InvalidRequest."""
     check_text(value, limits.subscription_name_bytes, "name")
     if value in {".", ".."}:
         raise InvalidRequest(f"name must not be {value!r}: a URL cannot carry it", pointer="name")

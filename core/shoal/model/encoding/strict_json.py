@@ -1,7 +1,7 @@
-"""A strict reader of JSON, so that every reader decodes accepted documents to the same value.
+"""Strict JSON validation, which accepts only documents that every JSON parser decodes to the same value.
 
 msgspec's decoder is strict already (RFC 8259 to the letter, UTF-8, finite numbers, complete surrogate pairs). This
-module adds limits of depth and size, and refuses repeated keys. Depth is measured level by level on the decoded value,
+module adds limits on depth and size, and refuses repeated keys. Depth is measured level by level on the decoded value,
 without recursion.
 """
 
@@ -22,11 +22,11 @@ _decode = msgspec.json.Decoder().decode
 
 
 def check_json(raw: bytes, limits: Limits, pointer: str = "") -> Any:
-    """Decode one complete JSON document strictly. The time is linear in the size of the document.
+    """Decode one complete JSON document strictly, in time linear in its size.
 
-    Refuses documents that are not UTF-8 or are nested deeper than `limits.depth`, numbers that are not finite or have
-    too many digits, repeated keys in an object, and escapes of lone surrogates. Also refuses documents with more than a
-    million brackets, because they take 25 times their size in memory. Raises only InvalidRequest.
+    Refuses invalid UTF-8, nesting deeper than `limits.depth`, non-finite or overlong numbers, repeated keys in an
+    object, and escaped lone surrogates. Also refuses more than a million opening brackets, because empty containers
+    take 25 times their size in memory. Raises only InvalidRequest.
     """
     if raw.count(b"{") + raw.count(b"[") > MAX_CONTAINERS:
         raise _refusal(f"more than {MAX_CONTAINERS:,} objects and arrays", pointer)
@@ -73,10 +73,10 @@ def _count_keys(value: Any, depth: int) -> int:
 
 
 def _most_keys(raw: bytes) -> int:
-    """An upper bound for the number of members written in a valid document.
+    """Return an upper bound for the number of object members in the text of a valid document.
 
-    The colon after a name follows a quote or white space. Texts with such pairs of characters only increase the count.
-    So if the decoded value has this many keys, no key was repeated.
+    The colon after a key always follows a quote or white space, so these pairs of characters are counted. Such pairs
+    inside strings can only increase the count. If the decoded value has this many keys, no key was repeated.
     """
     most = raw.count(b'":')
     if most == raw.count(b":"):
@@ -85,7 +85,7 @@ def _most_keys(raw: bytes) -> int:
 
 
 def _refuse_repeated_keys(raw: bytes, pointer: str) -> None:
-    """Check the names of every object as they were written. This is exact, but slower."""
+    """Parse the document again, and refuse any object with a repeated key. This check is exact but slow."""
 
     def check(pairs: list[tuple[str, Any]]) -> None:
         names = [name for name, _ in pairs]

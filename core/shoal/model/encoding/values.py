@@ -1,4 +1,4 @@
-"""Encodes Python values for storage: as JSON, as CBOR if there are bytes inside, or as bytes."""
+"""Encodes Python values for storage as JSON, as CBOR (if they contain bytes), or as raw bytes."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _EXACT = frozenset({str, int, bool, type(None)})
 _FLAT = _EXACT | {float}
 _CONTAINERS = frozenset({dict, list, tuple})
 _unreadable = re.compile(rb"-[0-9]{%d}" % MAX_DIGITS).search
-"""Finds what may be a number that Python writes but the JSON reader refuses."""
+"""Searches for a negative number so long that Python would write it but the JSON reader would refuse it."""
 _UNREADABLE = "a number has more digits than can be read back"
 _DICT = frozenset({dict})
 _encode = msgspec.json.Encoder(decimal_format="number").encode
@@ -40,11 +40,11 @@ _null = re.compile(b"null").search  # a third faster than `in`
 
 
 def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, str | None]:
-    """Encode a Python value. Returns the stored bytes and the content type (None: application/json).
+    """Encode a Python value. Return the bytes to store and their content type, where None means JSON.
 
-    `bytes` are stored unchanged. A value with `bytes` inside is stored as CBOR. Accepted are None, bool, int, float,
-    Decimal, str, bytes, list, tuple, mappings with text keys, Sum and Overwrite. `msgspec.Raw` is accepted as JSON that
-    is already encoded, whose numbers keep all their digits.
+    `bytes` are stored unchanged. A value that contains `bytes` is stored as CBOR. The accepted types are None, bool,
+    int, float, Decimal, str, bytes, list, tuple, mappings with str keys, Sum and Overwrite. `msgspec.Raw` is taken as
+    already encoded JSON, and its numbers keep all their digits.
     """
     if (
         type(value) is dict
@@ -65,7 +65,7 @@ def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, 
 
 
 def plain_number(written: Decimal) -> float | Decimal:
-    """The normalised number: a double if that is exact, otherwise an integer or a decimal without trailing zeros."""
+    """Normalise a number to a float if that is exact, otherwise to an int or a Decimal without trailing zeros."""
     number = as_double(written)
     if type(number) is float:
         return number
@@ -76,9 +76,10 @@ def plain_number(written: Decimal) -> float | Decimal:
 
 
 def encode_flat(values: list[Any]) -> list[bytes] | None:
-    """JSON for each of several flat dicts, or None if any value is not a dict of texts, numbers, booleans and nulls.
+    """Encode each of several flat dicts as JSON. Return None if any value is not a flat dict.
 
-    Most events have such data. Checking them together takes a third of the time of calling `encode_value` for each.
+    A flat dict contains only strings, numbers, booleans and nulls, as the data of most events does. Checking the dicts
+    together takes a third of the time of calling `encode_value` for each.
     """
     if not (
         _DICT.issuperset(map(type, values))
@@ -94,7 +95,7 @@ def encode_flat(values: list[Any]) -> list[bytes] | None:
         return None
     if len(lines) > MAX_DIGITS and _unreadable(lines):
         return None
-    encoded = lines.split(b"\n")  # JSON escapes line breaks inside texts
+    encoded = lines.split(b"\n")  # safe, because JSON escapes line breaks inside strings
     encoded.pop()
     return encoded
 
@@ -124,7 +125,7 @@ def _encode_json(value: Any, pointer: str) -> bytes:
     try:
         raw = _encode(value)
         if len(raw) > MAX_DIGITS and _unreadable(raw):
-            msgspec.json.decode(raw)  # raises if the long number is not just part of a text
+            msgspec.json.decode(raw)  # raises unless the long run of digits is inside a string
     except UnicodeEncodeError:
         reason = "a str with a lone surrogate is not UTF-8"
     except ValueError:
@@ -137,7 +138,7 @@ def _encode_json(value: Any, pointer: str) -> bytes:
 
 
 def _is_plain(value: Any, depth: int) -> bool:
-    """Whether msgspec encodes the value correctly without conversion. For example, it would write NaN as null."""
+    """Return whether msgspec can encode the value as it is. NaN, for example, would wrongly become null."""
     if type(value) in _EXACT:
         return True
     level: list[Any] = [[value]]
@@ -153,7 +154,7 @@ def _is_plain(value: Any, depth: int) -> bool:
                 kind = type(member)
                 if kind in _CONTAINERS:
                     below.append(member)
-                    # A value that contains itself twice doubles at every level.
+                    # Bound the work: a value that contains itself twice would double `below` at every level.
                     if len(below) > MAX_CONTAINERS:
                         return False
                 elif kind not in _EXACT and not (kind is float and isfinite(member)):
@@ -166,7 +167,7 @@ def _is_plain(value: Any, depth: int) -> bool:
 
 
 def _encode_rich(value: Any, limits: Limits, pointer: str) -> tuple[bytes, str | None]:
-    """Convert any accepted value before encoding it. This is slow, but finds exactly what is wrong and where."""
+    """Convert the value to plain types and encode it. This slow path reports the exact cause and place of errors."""
     plain = _Plain()
     try:
         value = plain.of(value, limits.depth, pointer)
@@ -174,7 +175,7 @@ def _encode_rich(value: Any, limits: Limits, pointer: str) -> tuple[bytes, str |
         raise InvalidRequest("nested too deeply", pointer=pointer) from None
     if not plain.binary:
         return _encode_json(value, pointer), None
-    import cbor2  # rarely needed, and it would take memory in an idle node
+    import cbor2  # imported late, because it is rarely needed and would take memory in an idle node
 
     return cbor2.dumps(value, canonical=True), CBOR
 

@@ -1,12 +1,12 @@
-"""Commands, which the entries of the journal carry to the state machine, and their codec.
+"""The commands that journal entries carry to the state machine, and their codec.
 
-A proposal is one journal entry: the commands collected in one turn of the event loop, with the leader's clock. The
-first byte of the payload is the codec's version. The rest is msgpack, with commands as arrays whose first element is
-the number of the command.
+A proposal is one journal entry. It contains the leader's clock and the commands collected in one turn of the event
+loop. The first byte of the payload is the codec's version. The rest is msgpack, in which each command is an array that
+starts with the command's tag number.
 
-New fields are added at the end and have a default, so that older entries can be decoded. A new command gets a new
-number. Both belong to a feature level (shoal.model.machine.feature_levels). An entry with a field that this release
-does not know is refused, because ignoring the field would change the meaning of the entry.
+New fields are added at the end and have a default, so that older entries can be decoded. A new command gets a new tag.
+Every new field or command belongs to a feature level (shoal.model.machine.feature_levels). An entry with a field that
+this release does not know is refused, because ignoring the field would change the meaning of the entry.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ class _Logged(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 class ProposedEvent(_Logged, frozen=True):
     """An event with checked and encoded payloads. It has every stored field except version, position and time.
 
-    `event_id` is 16 bytes for a UUID in canonical form, else text. `own_id` says that the caller gave the id, so stored
-    events must be searched for it. A content type of None means application/json.
+    `event_id` is 16 bytes if the id is a UUID in canonical form, and a string otherwise. `own_id` is true if the caller
+    supplied the id, in which case the stream must be checked for a duplicate. A content type of None means
+    application/json.
     """
 
     occurred_us: ClassVar[int | None] = None
@@ -53,7 +54,7 @@ class ProposedEvent(_Logged, frozen=True):
 
 
 class TimedEvent(ProposedEvent, frozen=True):
-    """An event that can have a time given by its sender. It is used in `AppendExtended` only."""
+    """An event that can carry a timestamp supplied by its sender. Used only in `AppendExtended`."""
 
     occurred_us: int | None = None  # type: ignore[misc]
 
@@ -81,10 +82,10 @@ class Append(_Logged, frozen=True, tag=1):
 
 
 class AppendExtended(Append, frozen=True, tag=14):
-    """An append with features of level 2. Only leaders at that level or a later one propose it.
+    """An append that uses features of level 2. A leader proposes it only at feature level 2 or later.
 
-    Its events may have a time given by their sender, and may use the ids of deleted events again. For that, `reuse_ids`
-    has for each write the last version that the deletion removed, or None.
+    Its events may carry a timestamp supplied by their sender, and may reuse the ids of deleted events. `reuse_ids` has
+    one element per write: the last version removed by the stream's deletion, or None if ids may not be reused.
     """
 
     writes: list[TimedWrite]  # type: ignore[assignment]
@@ -92,7 +93,7 @@ class AppendExtended(Append, frozen=True, tag=14):
 
 
 class AppendSkipping(AppendExtended, frozen=True, tag=23):
-    """An append that skips the events which their streams already have. From feature level 3 on."""
+    """An append that skips events which are already stored in their streams. Requires feature level 3."""
 
 
 def append_command(
@@ -103,7 +104,7 @@ def append_command(
     *,
     skip_known: bool = False,
 ) -> Append:
-    """The command for an append. `reuse_ids` is empty or has one value for each write."""
+    """Return the simplest command that can express this append. `reuse_ids` is empty or has one value per write."""
     reuses_ids = any(each is not None for each in reuse_ids)
     if skip_known or reuses_ids or has_own_times(writes):
         return (AppendSkipping if skip_known else AppendExtended)(
@@ -113,7 +114,7 @@ def append_command(
 
 
 def has_own_times(writes: Sequence[Write]) -> bool:
-    """Whether any event has a time given by its sender."""
+    """Return whether any event carries a timestamp supplied by its sender."""
     return any(event.occurred_us is not None for write in writes for event in write.events)
 
 
@@ -147,10 +148,10 @@ class SaveSnapshot(_Logged, frozen=True, tag=3):
 
 
 class AppendAndSave(AppendExtended, frozen=True, kw_only=True, tag=22):
-    """Append events and replace a private snapshot, all or nothing. From feature level 2 on.
+    """Atomically append events and replace an internal snapshot, the `document`. Requires feature level 2.
 
-    The only condition is that the version of `document` follows the stored one. There may be no writes, or several to
-    one stream. An `urgent` command is accepted even while the disk is full.
+    The only precondition is that the version of `document` is the stored version plus one. `writes` may be empty, and
+    may name a stream more than once. An `urgent` command is accepted even while the disk is full.
     """
 
     document: SaveSnapshot
@@ -158,7 +159,7 @@ class AppendAndSave(AppendExtended, frozen=True, kw_only=True, tag=22):
 
 
 class DeleteSnapshots(_Logged, frozen=True, tag=4):
-    """Delete one snapshot of a stream, or all (`version` None)."""
+    """Delete one snapshot of a stream, or all of its snapshots if `version` is None."""
 
     store: str
     stream_id: str
@@ -186,7 +187,7 @@ class Definition(_Logged, frozen=True):
 
 
 class CreateSubscription(_Logged, frozen=True, tag=7):
-    """Create a subscription. Succeeds if one with the same definition and the same `given` options exists."""
+    """Create a subscription. Also succeeds if it exists with the same definition and the options named in `given`."""
 
     store: str
     name: str
@@ -196,10 +197,10 @@ class CreateSubscription(_Logged, frozen=True, tag=7):
 
 
 class ChangeSubscription(_Logged, frozen=True, tag=8):
-    """Replace the `given` options of a subscription and keep the others.
+    """Replace the options of a subscription that are named in `given`, and keep the others.
 
-    `created_us`, here and in the commands below, is the creation time of the subscription that is meant. With None, it
-    is the one that has the name when the command is decided.
+    `created_us`, here and in the commands below, identifies the intended subscription by its creation time. If it is
+    None, the command applies to whichever subscription has the name when the command is decided.
     """
 
     store: str
@@ -210,7 +211,7 @@ class ChangeSubscription(_Logged, frozen=True, tag=8):
 
 
 class DeleteSubscription(_Logged, frozen=True, tag=9):
-    """Delete a subscription and its parked events, if it is `of_type` (None: any type)."""
+    """Delete a subscription and its parked events. If `of_type` is set, the subscription must have that type."""
 
     store: str
     name: str
@@ -219,7 +220,7 @@ class DeleteSubscription(_Logged, frozen=True, tag=9):
 
 
 class Parked(_Logged, frozen=True):
-    """An event to park after `attempts` failures. `replaying` says that it is being delivered again."""
+    """An event to park after `attempts` failures. `replaying` is true while the event is being redelivered."""
 
     position: int
     stream_id: str
@@ -229,11 +230,11 @@ class Parked(_Logged, frozen=True):
 
 
 class Settle(_Logged, frozen=True, tag=10):
-    """What the consumers of a subscription have settled in one turn of the event loop.
+    """Record what the consumers of a subscription have settled in one turn of the event loop.
 
-    `checkpoint` is the new checkpoint, and `settled` has positions beyond it. `park` is added to the parked events, and
-    `unpark` is removed from them. `attempts` has (position, failures). The command counts only for the `life` that it
-    names.
+    `checkpoint` is the new checkpoint, and `settled` lists the settled positions beyond it. `park` lists the events to
+    park, and `unpark` the positions to remove from the parked events. `attempts` lists (position, failure count) pairs.
+    The command applies only if `life` is the subscription's current generation.
     """
 
     store: str
@@ -247,7 +248,7 @@ class Settle(_Logged, frozen=True, tag=10):
 
 
 class ReplayParked(_Logged, frozen=True, tag=11):
-    """Have parked events delivered again, by position."""
+    """Mark the parked events at `positions` for redelivery."""
 
     store: str
     name: str
@@ -256,7 +257,7 @@ class ReplayParked(_Logged, frozen=True, tag=11):
 
 
 class ResetSubscription(_Logged, frozen=True, tag=12):
-    """Continue from another position, or from an end of the store, and forget the parked events after it."""
+    """Move a subscription to a position or to either end of the store, and drop parked events after that point."""
 
     store: str
     name: str
@@ -281,9 +282,9 @@ CatalogCommand = CreateStore | DropStore | ChangeTokens
 
 
 class ExtendLeases(_Logged, frozen=True, tag=15):
-    """Replicate which events consumers have extended their leases on, so that the next leader knows them.
+    """Replicate the positions of events whose leases were extended, so that the next leader honours them.
 
-    From feature level 2 on.
+    Requires feature level 2.
     """
 
     store: str
@@ -293,9 +294,10 @@ class ExtendLeases(_Logged, frozen=True, tag=15):
 
 
 class CutStream(_Logged, frozen=True, tag=16):
-    """Remove the events of a stream before a version. The event of that version stays. From feature level 2 on.
+    """Remove the events of a stream before `before_version` (exclusive). Requires feature level 2.
 
-    `removed` describes the removed events for append conditions. The proposer computes it from the events.
+    `removed` summarises the removed events, so that append conditions can still be checked against them. The proposer
+    computes this summary.
     """
 
     store: str
@@ -364,7 +366,11 @@ Command = (
 
 
 class Origin(_Logged, frozen=True):
-    """Identifies a forwarded command: its index `place` in the entry, the sending node, and its `number` there."""
+    """The origin of a forwarded command.
+
+    `place` is the command's index in the entry. `node_id` is the node that forwarded it, and `number` is the number
+    which that node assigned to it.
+    """
 
     place: int
     node_id: str
@@ -372,20 +378,20 @@ class Origin(_Logged, frozen=True):
 
 
 class StateDigest(_Logged, frozen=True):
-    """The digest of the leader's state after the entry `index`, which is the one before the entry that carries it."""
+    """The digest of the leader's state after applying entry `index`. The following entry carries the digest."""
 
     index: int
     digest: int
     form: int = 1
-    """The version of the digest's format. Nodes compare only digests of the format that their own release computes."""
+    """The version of the digest's format. A node compares a digest only if its own release uses the same format."""
 
 
 class Proposal(_Logged, frozen=True):
-    """One entry: commands in order, and two times of the leader in microseconds (shoal.model.time.event_time).
+    """One log entry: commands in order, and two leader timestamps in microseconds (shoal.model.time.event_time).
 
-    `clock_us` orders events, and `reading_us` is the best known wall-clock time. The first release put its unchecked
-    clock into `reading_us`. `origins` identifies the commands that other nodes forwarded to the leader. `digest` has no
-    influence on decisions.
+    `clock_us` orders events, and `reading_us` is the best known wall-clock time. In entries written by the first
+    release, `reading_us` is the unchecked system clock. `origins` identifies the commands that other nodes forwarded to
+    the leader. `digest` has no influence on decisions.
     """
 
     clock_us: int
@@ -405,7 +411,7 @@ class CodecError(ValueError):
 
 
 def encode(proposal: Proposal) -> bytes:
-    """The payload of the journal record."""
+    """Encode a proposal as the payload of a journal record."""
     return _VERSION_BYTE + _encoder.encode(proposal)
 
 

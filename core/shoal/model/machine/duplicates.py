@@ -1,4 +1,4 @@
-"""Recognises the events of an append that are already stored: all of them in a retry, or some with `skip_known`."""
+"""Detects events of an append that are already stored, either because of a retry or for `skip_known`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from shoal.types import Appended, AppendedMany
 def duplicate_of(
     writes: list[Write], stored: list[StoredIds], actual_of: Callable[[str], int], level: int
 ) -> AppendedMany | None:
-    """Return the original result if all events are stored, or None if none is. Otherwise raises EventIdReused.
+    """Return the original result if all events are already stored, or None if no event is.
 
-    `actual_of` returns the version of a stream that users see.
+    Raises EventIdReused in any other case. `actual_of` returns a stream's version as users see it.
     """
     results: dict[str, Appended] = {}
     fresh: Write | None = None
@@ -49,7 +49,7 @@ def _nothing_written(write: Write, actual: int, position: int) -> Appended:
 
 
 def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
-    """Return the original result if the stored events are consecutive and equal. Otherwise raises EventIdReused."""
+    """Return the original result if the write repeats consecutive stored events exactly, or raise EventIdReused."""
     first = found[0]
     exact = level >= DIGITS_COMPARED
     for offset, (event, stored) in enumerate(zip(write.events, found, strict=True)):
@@ -60,7 +60,7 @@ def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
             or (stored.exact if exact else stored.rounded) != digest_of(event, exact=exact)
         ):
             there = event
-            if stored is None and level >= DELETED_IDS_REFUSED:  # level 1 names the first event that differs
+            if stored is None and level >= DELETED_IDS_REFUSED:  # level 1 reports the first mismatch instead
                 there = next(each for each, known in zip(write.events, found, strict=True) if known)
             raise EventIdReused(write.stream_id, unpack(there.event_id))
     last = found[-1]
@@ -70,7 +70,7 @@ def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
 
 
 def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
-    """The writes with only their new events. Raises EventIdReused for a known id with other content."""
+    """Return the writes without their already stored events. Raises EventIdReused if stored content differs."""
     remaining: list[Write] = []
     for write, found in zip(writes, stored, strict=True):
         new: list[ProposedEvent] = []
@@ -84,10 +84,11 @@ def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
 
 
 def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence[int]) -> AppendedMany | None:
-    """The result if every event is known, otherwise None. `versions` has the current version of each stream.
+    """Return the append's result if every event is already stored, otherwise None.
 
-    The result says where the events are, not where the stream ends. A caller that retries and then expects the
-    returned version must still get a conflict if others have appended in between.
+    `versions` lists the current version of each stream. The result gives the versions of the stored events, not the
+    stream's current version. A caller may use the result as its next expected version, and must then get a conflict if
+    others have appended in between.
     """
     if not all(map(all, stored)):
         return None
@@ -106,7 +107,7 @@ def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence
 
 
 def with_skipped(result: AppendedMany, sent: list[Write], stored: list[Write]) -> AppendedMany:
-    """The result of storing a part of the events that were sent, with the number of the others."""
+    """Return `result` with the `skipped` counts filled in: the events that were `sent` but not `stored`."""
     results = [
         Appended(
             each.stream_id,

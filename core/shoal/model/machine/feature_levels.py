@@ -1,8 +1,9 @@
 """Feature levels: which rules, commands, fields and file formats are in force.
 
 The level is part of the replicated configuration. Each log entry is decided by the rules of the level that was in force
-at its index, even if a member applies it much later. New data begins at the latest level. Data of an earlier release
-keeps its level until an operator confirms the next one, and can be opened by the earlier release until then.
+at its index, even if a member applies the entry much later. A new data directory starts at the latest level. Data
+written by an earlier release keeps its level until an operator confirms the next level. Until then, the earlier release
+can still open the data.
 """
 
 from __future__ import annotations
@@ -51,11 +52,11 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Each alarm is saved separately, and the waiting periods of disk, lag and away alarms survive restarts.",
     ),
 }
-"""What is new with each level, for the operator who confirms it."""
+"""The changes that each level brings, as shown to the operator who confirms the level."""
 
 
 SELECTORS_EXACT: Final = 2
-"""From this level on, numbers in selectors keep digits that a double does not hold."""
+"""From this level on, numbers in selectors are stored at full precision instead of as doubles."""
 
 TIMES_CORRECTED: Final = 2
 """From this level on, the times of events can be corrected."""
@@ -67,28 +68,28 @@ EXTENSIONS_SHARED: Final = 2
 """From this level on, the leader replicates lease extensions to the other nodes."""
 
 DELETED_IDS_REFUSED: Final = 2
-"""From this level on, an append with the id of a deleted event is refused; before, it was treated as a duplicate."""
+"""From this level on, an append with the id of a deleted event is refused. Lower levels treat it as a duplicate."""
 
 DIGITS_COMPARED: Final = 2
-"""From this level on, two events differ if their numbers differ in digits that a double does not hold."""
+"""From this level on, duplicate detection compares numbers at full precision instead of as doubles."""
 
 CUTS: Final = 2
 """From this level on, the beginning of a stream can be removed."""
 
 DEVICES: Final = 2
-"""From this level on, there is the command `AppendAndSave`, which microcontrollers need."""
+"""From this level on, the `AppendAndSave` command is available. Microcontroller support depends on it."""
 
 SKIP_KNOWN: Final = 3
-"""From this level on, an append can skip the events whose ids its stream already has."""
+"""From this level on, an append can skip events whose ids are already stored in the stream."""
 
 SEPARATE_ALARMS: Final = 3
-"""From this level on, each alarm is a document of its own, and may have fields that level 2 does not know."""
+"""From this level on, each alarm is stored as a separate document, and may have fields unknown to level 2."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):
-    """The feature level in force, the latest that this release offers, and what is new with it.
+    """The feature level in force, the latest level that this release supports, and the changes between them.
 
-    `waits_for` has the reasons why the latest level cannot be confirmed yet, such as members with an older release.
+    `waits_for` lists the reasons why the latest level cannot be confirmed yet, such as members with an older release.
     """
 
     confirmed: int
@@ -98,7 +99,7 @@ class LevelStatus(msgspec.Struct, frozen=True):
 
 
 def understood(level: int) -> int:
-    """The level, if this release knows its rules. Raises StorageError for a level of a later release."""
+    """Return `level` if this release supports it. Raises StorageError for a level of a later release."""
     if level > LATEST_LEVEL:
         raise StorageError(
             f"the data is at feature level {level}, and this release of shoal understands levels up to {LATEST_LEVEL}: "
@@ -108,5 +109,5 @@ def understood(level: int) -> int:
 
 
 def changes_between(confirmed: int, wanted: int) -> list[str]:
-    """What changes when data of one level is raised to another."""
+    """Return the descriptions of what changes when the level is raised from `confirmed` to `wanted`."""
     return [text for level in range(confirmed + 1, wanted + 1) for text in CHANGES[level]]

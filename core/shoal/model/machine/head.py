@@ -12,10 +12,10 @@ from shoal.types import NO_STREAM
 
 
 class Head(msgspec.Struct, frozen=True, gc=False):
-    """The replicated state of a stream: its last version, the first one that can be read, and its tombstone.
+    """The replicated state of a stream: its last version, its first readable version, and its tombstone flag.
 
-    `deletion` is None if the stream was never deleted, or was last deleted at feature level 1. All its event ids are
-    known then.
+    `deletion` is None if the stream was never deleted, or was last deleted at feature level 1. In that case, none of
+    its event ids expire.
     """
 
     version: int
@@ -35,7 +35,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def life_from(self) -> int:
-        """The first version after the last delete. Later ones up to `visible_from` may have been removed since."""
+        """The first version after the latest delete. It is below `visible_from` if old events were removed since."""
         removed = None if self.deletion is None else self.deletion.life_from
         return self.visible_from if removed is None else removed
 
@@ -46,7 +46,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
 
 def heads_in_turn(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
-    """Yield the head before each write, where a stream may be written repeatedly. `heads` are the initial heads."""
+    """Yield the stream's head before each write, given the initial `heads`. A stream may be written repeatedly."""
     moved: dict[str, Head] = {}
     for write, before in zip(writes, heads, strict=True):
         head = moved.get(write.stream_id) or before or Head(NO_STREAM)

@@ -69,28 +69,29 @@ class View(Protocol):
     """The stored state that a decision can read, as of the previous command."""
 
     def head(self, stream_id: str) -> Head | None:
-        """The stream, or None if it never existed."""
+        """Return the head of the stream, or None if the stream never existed."""
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
-        """The event of that id in the stream, deleted or not."""
+        """Return the stream's event with this id, even if the event was deleted."""
 
     def first_match(self, query: Query, after: int) -> int | None:
-        """Lowest position after `after` of a readable event that `query` matches."""
+        """Return the lowest position greater than `after` at which `query` matches a readable event."""
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """A position after `after` up to which `query` may match events that were removed."""
+        """Return a position greater than `after` up to which `query` may match removed events, or None."""
 
     def subscription(self, name: str) -> SubscriptionState | None:
-        """The subscription of that name."""
+        """Return the subscription with this name, or None."""
 
     def revision(self, document_id: str) -> int:
-        """The version of a snapshot that `AppendAndSave` keeps, or 0 if there is none."""
+        """Return the version of a document saved by `AppendAndSave`, or 0 if there is no such document."""
 
 
 class StoreState(msgspec.Struct):
     """The replicated state of a store: its last position, last event time, and running count of deleted ids.
 
-    It also holds the corrections of event times and the retention policies, which no decision about events depends on.
+    The state also includes the corrections of event times and the retention policies. Neither affects decisions about
+    events.
     """
 
     position: int = 0
@@ -101,9 +102,10 @@ class StoreState(msgspec.Struct):
 
 
 class RowsAppended(msgspec.Struct, frozen=True, gc=False):
-    """Rows to store, and the new `heads` of their streams. `own` marks the ids that were given by callers.
+    """Rows to store, and the new `heads` of their streams. `own` is true for each row with a caller-supplied id.
 
-    `freed` has ids of deleted events, by stream, that are used again: the rows of those events must be removed first.
+    `freed` lists (stream id, event id) for deleted events whose ids are being reused. The rows of those deleted events
+    must be removed first.
     """
 
     rows: list[Row]
@@ -121,7 +123,7 @@ class StreamDeleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class StreamCut(msgspec.Struct, frozen=True, gc=False):
-    """A stream's head after its beginning was removed, and what conditions must know about the removed events."""
+    """A stream's head after its oldest events were removed, and a summary of those events for append conditions."""
 
     stream_id: str
     head: Head
@@ -135,14 +137,14 @@ class PoliciesChanged(msgspec.Struct, frozen=True, gc=False):
 
 
 class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot to store, in place of one with the same version."""
+    """A snapshot to store. It replaces any snapshot of the stream with the same version."""
 
     command: SaveSnapshot
     epoch_us: int
 
 
 class DocumentSaved(msgspec.Struct, frozen=True, gc=False):
-    """A snapshot to store in place of its previous version, and the rows that are stored with it."""
+    """A document that replaces its previous version, and the rows to store in the same transaction."""
 
     saved: SnapshotSaved
     appended: RowsAppended | None
@@ -156,7 +158,7 @@ class SnapshotsDeleted(msgspec.Struct, frozen=True, gc=False):
 
 
 class TimesCorrected(msgspec.Struct, frozen=True, gc=False):
-    """The corrections of event times as they were before the command; the new ones are in the state."""
+    """A change of the time corrections. `before` lists the old corrections; the new ones are in `StoreState`."""
 
     before: Corrections
 
@@ -187,7 +189,7 @@ StoreCommand = (
 
 
 def simple_changes(changes: Iterable[Change]) -> Iterator[Change]:
-    """The changes, with each `DocumentSaved` replaced by those that it consists of."""
+    """Yield the changes, expanding each `DocumentSaved` into its component changes."""
     for change in changes:
         if isinstance(change, DocumentSaved):
             if change.appended is not None:
@@ -217,9 +219,9 @@ def decide(
     *,
     level: int = LATEST_LEVEL,
 ) -> Decision:
-    """Decide one command, and update `state` if it is accepted. Raises ShoalError if it is refused.
+    """Decide one command, and update `state` if the command is accepted. Raises ShoalError if it is refused.
 
-    `level` is the feature level that was active at the command's entry. Its rules apply on every replay too.
+    `level` is the feature level that was in force at the command's log entry. A replay uses the same level.
     """
     if isinstance(command, AppendAndSave):
         return _append_and_save(state, view, command, clock_us, reading_us)
@@ -298,7 +300,7 @@ def _append(
 def _append_and_save(
     state: StoreState, view: View, command: AppendAndSave, clock_us: int, reading_us: int
 ) -> Decision:
-    """Store all events and the document, or refuse. An event id that is taken never counts as a duplicate."""
+    """Store all events and the document, or nothing. An existing event id is an error here, never a duplicate."""
     document = command.document
     if (revision := view.revision(document.stream_id)) != document.version - 1:
         raise WrongExpectedVersion(document.stream_id, document.version - 1, revision)
@@ -371,7 +373,7 @@ def _record(
 def _check_version(write: Write, head: Head | None) -> None:
     expected = write.expected_version
     if head is not None and head.visible_from <= expected == head.version:
-        return  # the usual case; the caller has refused tombstones
+        return  # the usual case; the caller has already refused tombstoned streams
     actual = NO_STREAM if head is None else head.actual
     if actual != expected and not (expected == STREAM_EXISTS and actual >= 0):
         raise WrongExpectedVersion(write.stream_id, expected, actual)
@@ -393,14 +395,15 @@ def _stored_ids(view: View, write: Write) -> StoredIds:
 def _free_deleted_ids(
     state: StoreState, command: Append, heads: list[Head | None], stored: list[StoredIds]
 ) -> list[tuple[str, bytes | str]]:
-    """Remove the ids that may be used again from `stored`, and return them. Raises EventDeleted for one that may not.
+    """Remove the reusable ids of deleted events from `stored`, and return them.
 
-    A repeat of a deleted event is not a duplicate, because the caller could not read the event. Storing it again would
-    let a late retry undo the delete. Its id is therefore refused until it expires, unless the caller names the stream's
-    last deletion in `reuse_ids`.
+    Raises EventDeleted for a deleted event's id that may not be reused. A repeat of a deleted event cannot be reported
+    as a duplicate, because the caller could not read the event. Storing the event again would let a late retry undo the
+    delete. The id is therefore refused until it expires, unless the caller names the stream's latest deletion in
+    `reuse_ids`.
 
-    Ids of events that were removed from the beginning of a stream stay in `stored`: repeating these is an ordinary
-    duplicate.
+    The ids of events that were cut from the beginning of a stream stay in `stored`, because repeating such an event is
+    an ordinary duplicate.
     """
     reuse_ids = (isinstance(command, AppendExtended) and command.reuse_ids) or [None] * len(command.writes)
     freed: list[tuple[str, bytes | str]] = []
@@ -428,7 +431,7 @@ def _actual(head: Head | None) -> int:
 
 
 def _known_from(state: StoreState, head: Head) -> int:
-    """The version of the first event whose id is remembered. The ids of events before it may be used again."""
+    """Return the version of the first event whose id is still retained. Ids of earlier events may be reused."""
     if head.deletion is None:
         return 0
     return head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
@@ -466,7 +469,7 @@ def _retain(state: StoreState, view: View, command: CutStream | PolicyCommand, c
 
 
 def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> Decision:
-    """Remove the beginning of a stream, except for its last event."""
+    """Remove the oldest events of a stream. The stream's last event is never removed."""
     head = view.head(command.stream_id)
     if head is not None and head.tombstoned:
         raise StreamTombstoned(command.stream_id)
@@ -483,12 +486,12 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 
 
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
-    """Decide whether a snapshot is kept.
+    """Decide whether to store a snapshot.
 
-    The snapshot may be of a stream or version that does not exist yet, but not of a deleted one.
+    The snapshot may refer to a stream or version that does not exist yet, but not to a deleted one.
 
-    It gets the store's current time, which all later events exceed. The times therefore show whether the event at its
-    version was stored before the snapshot.
+    The snapshot is stamped with the store's current time, and all later events get a greater time. Comparing the
+    timestamps therefore shows whether the event at the snapshot's version was stored before the snapshot.
     """
     head = view.head(command.stream_id)
     if head is not None and head.tombstoned:

@@ -1,8 +1,9 @@
 """Checks the events that callers append, and encodes them for a proposal.
 
-Whatever passes can be decoded by every reader: JSON is strict (`check_json`), CBOR is the subset that `decode_cbor`
-reads, and everything else is stored as bytes with a media type. Each refusal is an InvalidRequest with a JSON pointer
-(RFC 6901). Other packages import the functions in `__all__` from here, also those that are defined in other modules.
+Every reader can decode a payload that passes these checks. JSON is checked strictly (`check_json`), CBOR is limited to
+the subset that `decode_cbor` reads, and everything else is stored as bytes with a media type. Each refusal is an
+InvalidRequest with a JSON pointer (RFC 6901). `__all__` also re-exports functions of other modules, which other
+packages import from here.
 """
 
 from __future__ import annotations
@@ -118,7 +119,7 @@ def prepare_all(
 
 
 def _from_fields(event: Any) -> NewEvent:
-    """The event with the fields of a mapping. Raises InvalidRequest for anything else."""
+    """Build a `NewEvent` from a mapping of its fields. Raises InvalidRequest for any other value."""
     if not isinstance(event, Mapping):
         raise InvalidRequest(
             f"an event must be a NewEvent or a mapping of its fields, not {type(event).__name__}", pointer=""
@@ -139,9 +140,9 @@ def _from_fields(event: Any) -> NewEvent:
 def _prepare_alike(
     events: Sequence[NewEventLike], limits: Limits, ids: EventIds
 ) -> list[ProposedEvent] | None:
-    """Encode events together that have only a type and a flat dict as data. Returns None if any event has more.
+    """Encode a batch of events that have only a type and flat dict data. Return None for any other batch.
 
-    This is the usual case, and much faster than encoding them one by one.
+    Such batches are the usual case, and encoding them at once is much faster than encoding each event.
     """
     for event in events:
         if (

@@ -1,7 +1,7 @@
-"""What conditions must know about events that were removed from the beginning of their streams.
+"""A summary of events removed from the beginning of their streams, used to check append conditions.
 
-Only the last removed position is kept for each event type and each tag. A condition fails if it may have matched a
-removed event, although it is possible that none of them matched.
+Only the last removed position is kept for each event type and each tag. The check is therefore conservative: a
+condition fails whenever it might have matched a removed event, even if no removed event actually matched.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from shoal.types import Query
 
 Kind = Literal["any", "type", "tag"]
 LastOf = Callable[[Kind, str], int]
-"""Returns the last removed position for an event type, a tag, or any event (with an empty name), or 0."""
+"""Given (kind, name), returns the last removed position of that type or tag, or 0. Kind "any" takes an empty name."""
 
 
 class Removed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The last position at which any event was removed, and the last one for each type and each tag."""
+    """The highest position of any removed event, and the highest removed position for each type and each tag."""
 
     position: int = 0
     types: dict[str, int] = {}

@@ -13,9 +13,9 @@ from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name, c
 from shoal.types import MAX_VERSION, Limits, RetentionPlan, RetentionPolicy, Snapshot
 
 MOST: Final = 100
-"""The highest number of policies in one store."""
+"""The maximum number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000
-"""A snapshot protects at most this many later events from removal, so that a stale snapshot cannot fill the disk."""
+"""A snapshot protects later events only while there are at most this many, so a stale one cannot fill the disk."""
 
 _LIMITS: Final = ("max_age_ms", "max_count", "max_bytes")
 
@@ -39,9 +39,9 @@ def _check_limit(name: str, limit: Any) -> None:
 
 
 def overrules(policy: RetentionPolicy, other: RetentionPolicy) -> bool:
-    """Whether a policy can remove events that another one would keep, in any stream that could exist.
+    """Return whether `policy` could remove events that `other` would keep, in any possible stream.
 
-    Limits of different kinds cannot be compared: ten events may be a second or a year old.
+    Limits of different kinds cannot be compared, since the last ten events may span a second or a year.
     """
     limits = ((getattr(policy, name), getattr(other, name)) for name in _LIMITS)
     stricter = any(own is not None and (others is None or own < others) for own, others in limits)
@@ -49,13 +49,13 @@ def overrules(policy: RetentionPolicy, other: RetentionPolicy) -> bool:
 
 
 def _share_streams(one: str, other: str) -> bool:
-    """Wildcards do not match the beginning of a system stream's id."""
+    """Return whether a stream id can match both patterns. A wildcard never matches a system stream's leading `$`."""
     system = one.startswith(SYSTEM_PREFIX)
     return system == other.startswith(SYSTEM_PREFIX) and overlap(one, other, "" if system else SYSTEM_PREFIX)
 
 
 def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> RetentionPlan:
-    """The plan with the names of the policies that it overrules, and of those that overrule it."""
+    """Return `plan` with `overrules` and `overruled_by` set to the names of the conflicting policies."""
     return msgspec.structs.replace(
         plan,
         overrules=[other.name for other in policies if overrules(plan, other)],
@@ -64,9 +64,10 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
 
 
 def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
-    """Return the first version to keep in a stream of versions `first` to `last`, if the limits would keep from `end`.
+    """Return the first version to keep, lowering `end` if needed to keep the events after a recent snapshot.
 
-    The events after a recent snapshot stay, because the stream could never be aggregated again without them.
+    The stream contains the versions `first` to `last`, and the retention limits alone would keep the versions from
+    `end` on. The events after the `latest` snapshot are needed to aggregate the stream.
     """
     if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
         return end
@@ -76,7 +77,7 @@ def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int
 def with_policy(
     policies: tuple[RetentionPolicy, ...], policy: RetentionPolicy
 ) -> tuple[RetentionPolicy, ...]:
-    """The policies with this one added, or replaced if the name exists. Raises InvalidRequest if there are too many."""
+    """Return `policies` with `policy` added, replacing any of the same name. Raises InvalidRequest if too many."""
     changed = {each.name: each for each in policies} | {policy.name: policy}
     if len(changed) > MOST:
         raise InvalidRequest(
@@ -86,7 +87,7 @@ def with_policy(
 
 
 def without_policy(policies: tuple[RetentionPolicy, ...], name: str) -> tuple[RetentionPolicy, ...]:
-    """The policies without the one of that name. Raises NotFound."""
+    """Return `policies` without the policy called `name`. Raises NotFound."""
     if all(each.name != name for each in policies):
         raise NotFound(f"there is no retention policy {name!r}", retention=name)
     return tuple(each for each in policies if each.name != name)

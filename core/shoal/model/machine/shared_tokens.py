@@ -1,7 +1,8 @@
 """The access tokens that all nodes of a cluster share, as replicated state.
 
-Every node also writes them to its own `tokens.json` and checks callers by that file alone, so access does not depend
-on a leader. This module has the shared state, and the rules for merging it with the file of a node.
+Every node also writes the tokens to its own `tokens.json` and authenticates callers from that file alone, so access
+does not depend on a leader. This module defines the shared state, and the rules for merging that state with a node's
+file.
 """
 
 from __future__ import annotations
@@ -18,18 +19,18 @@ from shoal.security.tokens import Shared, Token
 SHARED_SINCE: Final = 2
 """From this feature level on, nodes share their tokens. At earlier levels, each node has its own."""
 TOKENS_BYTES_MAX: Final = 256 * 1024
-"""The limit for all shared tokens together, which is about a thousand. All nodes must use the same limit."""
+"""The maximum total size of the shared tokens, enough for about a thousand. All nodes must use the same limit."""
 REVOKED_MAX: Final = 2_048
-"""How many revoked tokens are remembered. All nodes must use the same limit."""
+"""The maximum number of revoked token ids that are kept. All nodes must use the same limit."""
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class SharedTokens(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The shared tokens after entry `index`, or 0 if there was no change yet.
+    """The shared tokens as of log entry `index`. `index` is 0 if the tokens have never changed.
 
-    `revoked` has the ids of tokens that must never be valid again, the latest last. A node that was offline may still
-    have them.
+    `revoked` lists the ids of tokens that must never be valid again, oldest first. The list is needed because a node
+    that was offline may still have those tokens.
     """
 
     index: int = 0
@@ -42,12 +43,12 @@ _decode: Final = msgspec.msgpack.Decoder(SharedTokens).decode
 
 
 def decode_shared(stored: bytes | None) -> SharedTokens:
-    """The shared tokens from the catalogue, or an empty state for None. Raises ValueError for invalid bytes."""
+    """Decode the shared tokens stored in the catalogue. None gives an empty state. Raises ValueError."""
     return SharedTokens() if stored is None else _decode(stored)
 
 
 def change(before: SharedTokens, command: ChangeTokens, index: int) -> SharedTokens:
-    """The state after entry `index`. Revoked tokens never come back, and tokens beyond the limit are left out."""
+    """Apply the command of log entry `index`. New tokens are ignored if they were revoked or exceed the size limit."""
     revoked = dict.fromkeys((*before.revoked, *command.revoked))
     tokens = {token.id: token for token in before.tokens if token.id not in revoked}
     new = [token for token in command.made if token.id not in revoked and token.id not in tokens]
@@ -56,7 +57,7 @@ def change(before: SharedTokens, command: ChangeTokens, index: int) -> SharedTok
 
 
 def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
-    """Those of the new tokens that fit within the limit."""
+    """Return the longest prefix of `new` that can be added to `tokens` within `TOKENS_BYTES_MAX`."""
     size = sum(len(_encode(token)) for token in tokens)
     found = []
     for token in new:
@@ -70,10 +71,11 @@ def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
 def merge(
     held: Sequence[Token] | None, before: TokenRecord, shared: SharedTokens, waits_for: tuple[str, ...] = ()
 ) -> Shared:
-    """Merge the token file of a node with the shared state. `held` is what the file has now, None if there is no file.
+    """Merge the token file of a node with the shared state.
 
-    A token that was in the file `before` and is missing now was revoked on this node. If the whole file is missing,
-    that revokes nothing, except for changes that the cluster did not know yet.
+    `held` is the file's current content, or None if there is no file. `before` is the record of the previous merge. A
+    token that has disappeared from the file since then counts as revoked on this node. If the whole file is missing,
+    this rule applies only to tokens whose creation or revocation had not been replicated yet.
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)

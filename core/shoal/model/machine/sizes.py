@@ -1,4 +1,4 @@
-"""How many bytes an event takes in memory and in messages, including all that belongs to it."""
+"""The size of an event in memory and in messages, including its metadata, tags and names."""
 
 from __future__ import annotations
 

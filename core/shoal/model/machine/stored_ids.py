@@ -1,4 +1,4 @@
-"""Event ids that a store holds, and digests that show whether two events with the same id are equal."""
+"""Records of stored event ids, with digests that show whether two events with the same id are equal."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ _encode_content = msgspec.msgpack.Encoder().encode
 
 
 class StoredId(msgspec.Struct, frozen=True, gc=False):
-    """The place of an event id in its stream, and digests of the event's content.
+    """The version and position of the stored event with a given id, and digests of that event's content.
 
-    `rounded` is the digest with numbers rounded to doubles, `exact` the one with all digits. `stored` is a digest of
-    the stored bytes. It is the only one for an event that was removed from the beginning of its stream. If the stream
-    was deleted before that, only the version is known.
+    `rounded` is computed with numbers rounded to doubles, and `exact` with all digits. `stored` is a digest of the
+    bytes as stored. An event that was cut from the beginning of its stream has only the `stored` digest. If the event
+    was deleted with its stream before the cut, only `version` is known.
     """
 
     version: int
@@ -45,7 +45,7 @@ class StoredId(msgspec.Struct, frozen=True, gc=False):
 
 
 StoredIds = list[StoredId | None]
-"""For each event of a write, the stored event with its id, or None."""
+"""One element for each event of a write: the stored event with the same id, or None."""
 
 
 def digest_of(event: ProposedEvent, *, exact: bool) -> bytes:
@@ -63,7 +63,7 @@ def digest_of(event: ProposedEvent, *, exact: bool) -> bytes:
 
 
 def stored_id_of(row: Sequence[Any]) -> StoredId:
-    """The id and the digests of a stored row."""
+    """Return the `StoredId` of a row: its version, position and digests."""
     tags = None if row[TAGS] is None else decode_tags(row[TAGS])
     content = (
         row[EVENT_TYPE],
@@ -84,7 +84,7 @@ def stored_id_of(row: Sequence[Any]) -> StoredId:
 
 
 def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
-    """A removed event in the form of a stored one. It has the digest of `event` if both have the same content."""
+    """Return a `StoredId` for a removed event, whose `exact` digest matches `event` only if the content is equal."""
     tags = encode_tags(event.tags) if event.tags else None
     payload = (event.data, event.content_type, event.metadata, event.metadata_type)
     content = (event.event_type, *payload, tags, event.occurred_us)
@@ -93,5 +93,5 @@ def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
 
 
 def stored_digest(content: Sequence[Any]) -> bytes:
-    """Digest of the stored bytes of an event without its place and id. It takes a tenth of the time of `digest_of`."""
+    """Hash an event's stored bytes, excluding its id and location. Ten times as fast as `digest_of`."""
     return blake2b(_encode_content(content), digest_size=8).digest()

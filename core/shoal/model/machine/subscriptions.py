@@ -1,7 +1,7 @@
 """Subscriptions as replicated state, and the decisions of commands that change them. See docs/design/delivery.md.
 
-Each creation and each reset begins a new *generation* of the subscription. Its number is in the field `life`, which is
-the name that the database uses. A lease of an earlier generation settles nothing.
+Each creation and each reset begins a new *generation* of the subscription. The generation number is in the field
+`life`, named after the database column. A lease of an earlier generation cannot settle any event.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from shoal.model.reads.query import check_reached
 from shoal.types import Beginning, Subscription, SubscriptionOptions
 
 HOLD_MS: Final = 30 * 86_400_000
-"""How long a subscription keeps unsettled events from being removed, by default."""
+"""The default time for which a subscription protects its unsettled events from removal."""
 
 
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Replicated state of a subscription, without its parked events.
+    """The replicated state of a subscription, without its parked events.
 
-    All matching events up to `checkpoint` are settled, and so are those at the positions in `settled`, which are
-    ascending and beyond the checkpoint. `life` is the number of the generation. `attempts` has (position, failures) of
-    unsettled events. `advanced_us` is the event time at which the subscription last settled something.
+    All matching events up to `checkpoint` are settled. `settled` lists the settled positions beyond the checkpoint in
+    ascending order. `life` is the generation number. `attempts` lists (position, failure count) pairs for unsettled
+    events. `advanced_us` is the store's event time when the subscription last settled an event.
     """
 
     name: str
@@ -51,7 +51,7 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def subscription(self) -> Subscription:
-        """The subscription in the form that users get."""
+        """The public view of the subscription, as returned to users."""
         return Subscription(
             self.name,
             self.definition.type,
@@ -64,11 +64,12 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):
-    """The new state of a subscription, and the changes of its parked events.
+    """The new state of a subscription, and the changes to its parked events.
 
-    First, parked events beyond the position `forget_after` are removed. Events in `park` replace parked ones at the
-    same positions, those in `unpark` are removed, and those in `replay` are delivered again. `extended` has the
-    positions of events that consumers have extended; it is not part of the state, but the next leader needs it.
+    First, parked events beyond the position `forget_after` are removed. Then the events in `park` are parked, replacing
+    any records at the same positions. The positions in `unpark` are removed, and those in `replay` are marked for
+    redelivery. `extended` lists the positions of events whose leases were extended. That list is not part of the state,
+    but the next leader needs it.
     """
 
     state: SubscriptionState
@@ -96,21 +97,21 @@ class SubscriptionResult(msgspec.Struct, frozen=True, gc=False):
 
 
 Outcome = tuple[SubscriptionChange | None, SubscriptionResult]
-"""The change, or None if nothing changes, and the result."""
+"""A pair of the command's change (None if nothing changes) and its result."""
 
 
 class Clocked(Protocol):
-    """The part of a store's state that these decisions read and change."""
+    """The part of a store's state that subscription commands read and change."""
 
     position: int
     epoch_us: int
 
 
 class SubscriptionView(Protocol):
-    """Gives a decision the subscriptions as they are after the previous command."""
+    """Read access to the subscriptions as of the previous command."""
 
     def subscription(self, name: str) -> SubscriptionState | None:
-        """The subscription of that name."""
+        """Return the subscription with this name, or None."""
 
 
 def decide_subscription(
@@ -142,7 +143,7 @@ def _decide_in_generation(
 
 
 def subscription_not_found(name: str) -> NotFound:
-    """The error for a name that no subscription has."""
+    """Return the NotFound error for a missing subscription."""
     return NotFound(f"subscription {name!r} does not exist", subscription=name)
 
 
@@ -156,7 +157,7 @@ def _known(view: SubscriptionView, name: str, life: int | None = None) -> Subscr
 def _require_current(
     view: SubscriptionView, command: ChangeSubscription | DeleteSubscription | ResetSubscription
 ) -> SubscriptionState:
-    """The subscription that the command names. Raises NotFound, also if it was deleted and created again since."""
+    """Return the command's subscription. Raises NotFound if it is missing or was recreated after `created_us`."""
     found = _known(view, command.name)
     if command.created_us not in (None, found.created_us):
         raise subscription_not_found(command.name)
@@ -173,7 +174,7 @@ def _start(state: Clocked, start_from: Beginning | int, pointer: str) -> int:
 
 
 def _new_generation(state: Clocked, clock_us: int) -> int:
-    """The number of a new generation. It is the event time, increased if necessary to make it unique."""
+    """Return a new generation number, which is the event time, increased if necessary to be unique."""
     state.epoch_us = max(state.epoch_us + 1, clock_us)
     return state.epoch_us
 
@@ -260,7 +261,7 @@ def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcom
 
 
 def holds(state: SubscriptionState, epoch_us: int) -> bool:
-    """Whether the subscription keeps all events that it has not settled from being removed, at the time `epoch_us`.
+    """Return whether, at time `epoch_us`, the subscription protects all its unsettled events from removal.
 
     A subscription that has settled nothing for longer than its `retention_hold_max_ms` protects only the events that
     are younger than that limit.
@@ -269,6 +270,6 @@ def holds(state: SubscriptionState, epoch_us: int) -> bool:
 
 
 def hold_ms(state: SubscriptionState) -> int:
-    """For how long the subscription keeps unsettled events from being removed."""
+    """Return how long the subscription protects its unsettled events from removal."""
     given = state.options.retention_hold_max_ms
     return HOLD_MS if given is None else given

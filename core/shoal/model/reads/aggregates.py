@@ -1,8 +1,9 @@
 """Folds the data of events into a state.
 
-A field of an event is added to the state if it is a `Sum`, and replaces the value there if it is an `Overwrite` or has
-no tag. Folding keeps the tags, so that more events can be folded into the result; `finalize` removes them. States and
-data are plain dicts. A tag may be an object such as `Sum(1)` or have its JSON form `{"$sum": 1}`.
+A field of an event may be tagged as `Sum` or `Overwrite`. A `Sum` is added to the value in the state. An `Overwrite` or
+an untagged value replaces the value in the state. Folding keeps the tags, so that more events can be folded into the
+result; `finalize` removes them. States and data are plain dicts. A tag may be an object such as `Sum(1)` or have its
+JSON form `{"$sum": 1}`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ Decode = Callable[[bytes, str | None], Any]
 
 
 def fields(events: Iterable[Event], decode: Decode) -> Iterator[Mapping[str, Any]]:
-    """The data of those events whose data is a mapping, in the form that `foldl` reads."""
+    """Yield `{"data": ...}` for each event, as input for `foldl`. Events whose data is not a mapping are skipped."""
     for event in events:
         data = decode(event.data_raw, event.content_type)
         if isinstance(data, Mapping):
@@ -29,13 +30,13 @@ def fields(events: Iterable[Event], decode: Decode) -> Iterator[Mapping[str, Any
 def foldl(
     events: Iterable[Any], initial: Mapping[str, Any] | None = None, *, exact: bool = False
 ) -> dict[str, Any]:
-    """The state after folding `events` in their order into `initial`. Tags are kept.
+    """Fold `events` in order into `initial`, and return the resulting state with its tags kept.
 
-    An item may be an event or a mapping that has a mapping under `data`, whose data is folded, or any other mapping,
-    which is folded itself. All other items are ignored.
+    For an event, its data is folded. For a mapping with a mapping under the key `data`, the inner mapping is folded.
+    Any other mapping is folded as it is. All other items are ignored.
 
-    With `exact`, numbers are added as they are written, so that 0.1 and 0.2 give 0.3, and a number that a float would
-    round is a Decimal. A sum of more than 700 digits then raises InvalidRequest.
+    With `exact`, numbers are added in decimal, so that 0.1 and 0.2 give 0.3. A number that a float would round is
+    returned as a Decimal, and a sum of more than 700 digits raises InvalidRequest.
     """
     state = {} if initial is None else dict(initial)
     for item in events:
@@ -49,12 +50,12 @@ def foldl(
 def foldr(
     events: Sequence[Any], initial: Mapping[str, Any] | None = None, *, exact: bool = False
 ) -> dict[str, Any]:
-    """Do the same as `foldl` from the last event to the first, so that the oldest of plain values wins."""
+    """Fold like `foldl`, but from the last event to the first, so that the oldest untagged value wins."""
     return foldl(reversed(events), initial, exact=exact)
 
 
 def finalize(state: Mapping[str, Any]) -> dict[str, Any]:
-    """The state without the tags of its own fields. Tags inside the values stay."""
+    """Return the state with the tags of its top-level fields removed. Nested tags are kept."""
     return {name: _untagged(value) for name, value in state.items()}
 
 
@@ -85,7 +86,7 @@ def aggregate(
     return _finalize(state) if finalize else state
 
 
-_finalize = finalize  # `aggregate` has a parameter of that name
+_finalize = finalize  # an alias, because the parameter `finalize` of `aggregate` shadows the function
 
 
 def _added(state: Mapping[str, Any], name: str, new: Sum, *, exact: bool) -> Sum:

@@ -1,4 +1,4 @@
-"""Compiles queries, conditions and filters into predicates, and checks them."""
+"""Validates queries, conditions and filters, and compiles them into predicates."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ Matches = Callable[[str, str, Sequence[str]], bool]
 
 
 class ScopedFilter(EventFilter, frozen=True):
-    """A filter that selects only from streams that match one of `patterns`: those that a token grants."""
+    """A filter restricted to the streams that match one of `patterns`, which come from an access token."""
 
     patterns: tuple[str, ...] = ()
 
 
 def scoped(selection: EventFilter, patterns: tuple[str, ...]) -> EventFilter:
-    """The selection, limited to the streams that match one of `patterns` if there are any."""
+    """Restrict `selection` to the streams that match one of `patterns`. Empty `patterns` restrict nothing."""
     return ScopedFilter(**msgspec.structs.asdict(selection), patterns=patterns) if patterns else selection
 
 
 def scope_of(selection: EventFilter) -> tuple[str, ...]:
-    """The patterns that `scoped` has limited the selection to, or none."""
+    """Return the stream patterns that `scoped` attached to `selection`, or an empty tuple."""
     return selection.patterns if isinstance(selection, ScopedFilter) else ()
 
 
 def compile_filter(selection: EventFilter) -> Matches:
-    """A predicate for all parts of `selection` except its time, for which there is `span_of`."""
+    """Return a predicate for `selection`, ignoring its time range, which `span_of` handles."""
     parts: list[Matches] = []
     if not selection.system:
         parts.append(_is_not_system)
@@ -53,10 +53,11 @@ def compile_filter(selection: EventFilter) -> Matches:
 
 
 def compile_query(query: Query) -> Matches:
-    """A predicate that is true if any item of `query` matches.
+    """Return a predicate that is true if any item of `query` matches.
 
-    It runs on the event loop for every event in memory. So an item is tested only for events with the rarest of its
-    tags, or with one of its types if it has no tags.
+    The predicate runs on the event loop for every event in memory, so it must be fast. Each item is therefore indexed
+    by its tag that is rarest in the query, and is tested only against events with that tag. An item without tags is
+    indexed by its types.
     """
     items = query.items
     if len(items) == 1 or any(not item.types and not item.tags for item in items):
@@ -78,7 +79,7 @@ def compile_query(query: Query) -> Matches:
 
 
 def items_of(selection: EventFilter) -> Sequence[QueryItem] | None:
-    """The selection as query items, any of which must match. None if every event matches."""
+    """Convert `selection` to query items, at least one of which must match. Return None if every event matches."""
     items: Iterable[QueryItem] = (QueryItem(),) if selection.query is None else selection.query.items
     if selection.types:
         items = [narrowed for item in items if (narrowed := _of_types(item, selection.types))]
@@ -97,9 +98,10 @@ def _of_types(item: QueryItem, types: tuple[str, ...]) -> QueryItem | None:
 
 
 def check_query(query: Any, limits: Limits, pointer: str = "query") -> Query:
-    """Check a query. Returns it with tuples in place of lists, and without repeated items.
+    """Check a query. Return it with tuples in place of lists, and without repeated items.
 
-    Raises InvalidRequest if it is not a Query, has no items or too many, or has a type or tag that no event can have.
+    Raises InvalidRequest if the value is not a Query, if the number of items is out of range, or if a type or tag is
+    invalid.
     """
     if not isinstance(query, Query):
         raise InvalidRequest(f"{pointer} must be a Query, not {type(query).__name__}", pointer=pointer)
@@ -159,7 +161,7 @@ def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilte
 
 
 def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int | None, int | None]:
-    """The `after` and the count for `read_by_event_types`, which may come as a mapping. Raises InvalidRequest."""
+    """Return (after, count) for `read_by_event_types`. `count` may be an options mapping. Raises InvalidRequest."""
     if not isinstance(count, Mapping):
         return after, count
     options = dict(count)
@@ -178,7 +180,7 @@ def tags_filter(tags: Any, match: Any, since: Any = None, until: Any = None) -> 
 
 
 def query_filter(query: Any, since: Any = None, until: Any = None) -> EventFilter:
-    """The filter for `query`. Raises InvalidRequest."""
+    """Return the filter that selects the events matching `query`. Raises InvalidRequest."""
     if not isinstance(query, Query):  # None would select every event
         raise InvalidRequest(f"query must be a Query, not {type(query).__name__}", pointer="query")
     return EventFilter(query=query, since=since, until=until)

@@ -1,4 +1,4 @@
-"""A numeric field of events over time: how the field is named and read, and how its values are grouped."""
+"""Time series of a numeric event field: field paths, reading the values, and grouping them into intervals."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from shoal.model.time.timestamps import Span
 
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
-"""The limit of numbers in a path. Each may be a key or an array index, and so doubles the paths that SQLite tries."""
+"""The most numeric steps in a path. Each may be a key or an array index, which doubles the paths SQLite tries."""
 NUMBER_CHARACTERS: Final = 64
-"""A longer string is not read as a number, which bounds the work for each event."""
+"""A string longer than this is not parsed as a number. The limit bounds the work for each event."""
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _BAD_ESCAPE: Final = re.compile(r"~(?![01])")
@@ -28,13 +28,13 @@ FieldPath = tuple[str, ...]
 
 
 class DottedPath(FieldPath):
-    """A path that was written with dots. It may also be a single key, as a logger's column `Temp. C` is."""
+    """A path written with dots. The whole text may also be a single key, such as the column name `Temp. C`."""
 
     __slots__ = ()
 
 
 class Fields(NamedTuple):
-    """Where the data of an event has its value and, if the event is a summary, its minimum and maximum."""
+    """The paths in an event's data to its value and, for a summary event, to its minimum and maximum."""
 
     value: FieldPath
     minimum: FieldPath | None = None
@@ -53,7 +53,7 @@ class SeriesQuery(NamedTuple):
     only_sample: bool = False
 
     def span(self, default: Span) -> Span:
-        """The requested time, with an end that was left out taken from `default`."""
+        """Return the requested time span, taking any missing bound from `default`."""
         return Span(
             default.since_us if self.since_us is None else self.since_us,
             default.until_us if self.until_us is None else self.until_us,
@@ -69,7 +69,7 @@ class Value(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """The values of one or more events."""
+    """The minimum, maximum, last value and count of one or more events."""
 
     minimum: float
     maximum: float
@@ -77,7 +77,7 @@ class Summary(NamedTuple):
     events: int
 
     def merged(self, other: Summary) -> Summary:
-        """The summary of the events of both."""
+        """Return a summary that covers the events of `self` and `other`."""
         return Summary(
             min(self.minimum, other.minimum),
             max(self.maximum, other.maximum),
@@ -87,10 +87,10 @@ class Summary(NamedTuple):
 
 
 class Series(NamedTuple):
-    """The intervals that have values, ordered by their start. `sampled` means that not all events were read.
+    """A time series. `points` maps the start of each non-empty interval to its summary, in time order.
 
-    If there are no points, `events_without_value` counts the events read, and `numeric_fields` lists the numeric fields
-    of the last one.
+    `sampled` means that only some of the events were read. If there are no points, `events_without_value` counts the
+    events read, and `numeric_fields` lists the numeric fields of the last event.
     """
 
     points: dict[int, Summary]
@@ -101,7 +101,10 @@ class Series(NamedTuple):
 
 
 class Intervals(NamedTuple):
-    """Divides a span into equal intervals. The last includes the end, so that a round span has round intervals."""
+    """Divides a time span into `points` equal intervals.
+
+    The last interval includes the end of the span, so that a span of round length has intervals of round length.
+    """
 
     span: Span
     points: int
@@ -122,7 +125,7 @@ class Intervals(NamedTuple):
 
 
 def field_path(text: str, name: str) -> FieldPath:
-    """The steps of a dotted path, or of a JSON pointer (RFC 6901). Raises InvalidRequest for the parameter `name`."""
+    """Split a dotted path or a JSON pointer (RFC 6901) into steps. Raises InvalidRequest, pointing at `name`."""
     check_text(text, FIELD_BYTES, name)
     if not text.startswith("/"):
         steps = text.split(".")
@@ -136,7 +139,7 @@ def field_path(text: str, name: str) -> FieldPath:
 
 
 def meanings(path: FieldPath) -> tuple[FieldPath, ...]:
-    """The paths that `path` may mean. The first that leads to a value other than null counts."""
+    """Return the possible interpretations of `path`. Callers use the first that leads to a non-null value."""
     return (path, (".".join(path),)) if isinstance(path, DottedPath) and len(path) > 1 else (path,)
 
 
@@ -180,7 +183,7 @@ def _follow(data: Any, steps: FieldPath) -> Any:
 
 
 def numeric_fields(data: Any, steps: FieldPath = ()) -> Iterator[str]:
-    """The names of the fields that hold numbers, as `field_path` reads them."""
+    """Yield the path of each numeric field in `data`, in the syntax that `field_path` parses."""
     if steps and number_at(data, ()) is not None:
         plain = all(step and "." not in step and "/" not in step for step in steps)
         yield ".".join(steps) if plain else "".join(f"/{escape_key(step)}" for step in steps)
@@ -190,10 +193,11 @@ def numeric_fields(data: Any, steps: FieldPath = ()) -> Iterator[str]:
 
 
 def number_in(value: Any) -> float | None:
-    """The finite number that a value counts as in series and alarms, or None.
+    """Convert a value to a finite number for series and alarms. Return None if that is not possible.
 
-    True and false are 1 and 0. A string counts if it is a decimal number in ASCII, with optional white space around
-    it. "NaN" and "inf" are not readings, and the comma in "1,500" means different things in different countries.
+    True and false become 1 and 0. A string is accepted if it is a decimal number in ASCII, with optional white space
+    around it. "NaN" and "inf" are rejected because they are not measurements. "1,500" is rejected because the comma
+    means different things in different countries.
     """
     if isinstance(value, bool):
         return float(value)
@@ -210,20 +214,23 @@ _GOLDEN_RATIO: Final = (1 + 5**0.5) / 2
 
 
 def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[int]:
-    """About `count` keys, shared among the ranges by their weights and spread evenly within each."""
+    """Sample about `count` keys. Each range gets a share proportional to its weight, spread evenly over the range."""
     total = sum(weights) or 1
     found: list[int] = []
     for keys, weight in zip(ranges, weights, strict=True):
         share = min(len(keys), -(-count * weight // total))
         for part in range(share):
-            # With a fixed step, a sample of devices that append in turn could consist of one device only.
+            # Vary the offset. If several devices append in turn, a fixed step could sample only one of them.
             offset = len(found) * _GOLDEN_RATIO % 1
             found.append(keys[int((part + offset) * len(keys) / share)])
     return found
 
 
 def spread_over_time(known: Sequence[tuple[int, int]], span: Span, count: int) -> list[int]:
-    """About `count` keys that cover `span` evenly, estimated from (key, time) of some events in the order of keys."""
+    """Sample about `count` keys whose events are expected to cover `span` evenly.
+
+    Times are interpolated from `known`, which lists (key, time) for some events, sorted by key.
+    """
     gaps, durations = [], []
     for (low, low_us), (high, high_us) in pairwise(known):
         first_us, last_us = sorted((low_us, high_us))

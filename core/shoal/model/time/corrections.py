@@ -1,7 +1,8 @@
-"""Corrections of event times: the events in a range of positions happened earlier or later than the clock said.
+"""Corrections for the timestamps of events that were recorded while a clock was wrong.
 
-Corrections are replicated and applied when events are read; the stored events stay unchanged. Their number is limited,
-because each read compares positions with all of them.
+Each correction shifts a range of positions. Corrections are replicated, and are applied when events are read; the
+stored events stay unchanged. The number of corrections is limited, because each read checks positions against all of
+them.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ SHIFT_US_MAX: Final = 100 * 366 * 86_400_000_000
 
 
 class Correction(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
-    """The events at positions `first` to `last` happened `shift_us` later than their clock said."""
+    """The events at positions `first` to `last` happened `shift_us` microseconds later than their recorded time."""
 
     id: str
     first: int
@@ -31,7 +32,7 @@ Corrections = tuple[Correction, ...]
 
 
 def with_correction(known: Corrections, new: Correction, head: int) -> Corrections:
-    """The corrections with a new one added, or unchanged if they contain it. Raises InvalidRequest."""
+    """Return `known` with `new` added, unless it is already there. Raises InvalidRequest."""
     if new in known:
         return known
     if any(each.id == new.id for each in known):
@@ -52,19 +53,19 @@ def with_correction(known: Corrections, new: Correction, head: int) -> Correctio
 
 
 def without_correction(known: Corrections, correction_id: str) -> Corrections:
-    """The corrections without the one that has this id, if there is one."""
+    """Return `known` without the correction `correction_id`. An unknown id is ignored."""
     return tuple(each for each in known if each.id != correction_id)
 
 
 def shift_us_at(corrections: Corrections, position: int) -> int:
-    """The correction for the event at a position. Corrections that overlap add up."""
+    """Return the total shift for the event at `position`. Overlapping corrections add up."""
     return sum(each.shift_us for each in corrections if each.first <= position <= each.last)
 
 
 def corrected_rows(
     rows: Iterable[tuple[Any, ...]], before: Corrections, after: Corrections
 ) -> list[tuple[Any, ...]]:
-    """Rows of events in memory with their times changed from the corrections `before` to those `after`."""
+    """Return `rows` with the corrections `before` undone and the corrections `after` applied."""
     shifts = ((row, shift_us_at(after, row[POSITION]) - shift_us_at(before, row[POSITION])) for row in rows)
     return [
         (*row[:CLOCK_US], row[CLOCK_US] + shift_us, *row[CLOCK_US + 1 :]) if shift_us else row
@@ -82,5 +83,5 @@ def encode_corrections(corrections: Corrections) -> str:
 
 
 def decode_corrections(text: str | None) -> Corrections:
-    """The corrections from the text of `encode_corrections`, or none for None."""
+    """Decode the text produced by `encode_corrections`. None gives an empty tuple."""
     return () if text is None else _decode(text)

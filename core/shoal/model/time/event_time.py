@@ -1,21 +1,22 @@
-"""The time of events: the wall clock if it is trusted, otherwise the time that has passed since the last event.
+"""Chooses the timestamps of events: the wall clock if it is trusted, else the last event's time plus the elapsed time.
 
-A board may start in 1970, in the year of its image, or in 2106, and a clock may be wrong for an hour. So an event has
-two times. `epoch_us` gives the order and never decreases, whatever any clock did. The entry and the event also store
-when the event happened, as far as is known (`reading_us`); this may go back when a clock is corrected.
+A board may boot in 1970, in the year its image was built, or in 2106, and a clock may be wrong for an hour. An event
+therefore has two timestamps. `epoch_us` orders events and never decreases, whatever any clock does. `reading_us` is the
+best estimate of when the event happened, and may go backwards when a clock is corrected. The rules are:
 
-- A reading is **trusted** if it lies between the build date and 20 years after it, and
-  - its quality is `ntp`; synchronised time replaces every earlier assumption, or
-  - its quality is `rtc`, it is not before the last event, and it agrees within 24 hours with the first trusted reading
-  of this process plus the monotonic time since. So many small jumps cannot add up to more than 24 hours.
-- After any other reading, time advances by the monotonic time that has passed, and by at most one second more in all.
-The second is not granted for each event, because a thousand appends in a second would then gain a thousand seconds.
-- In an empty store there is no last event. An untrusted reading within the 20 years is used then, because nothing
-better is known and it is right in most containers. Otherwise the time is the build date.
-- `epoch_us` does not follow a jump of more than 24 hours ahead within one boot, because it could never come back. It
-does so when synchronised time replaces that of a hardware clock, which without a battery has the time of the last
-shutdown.
-- An operator who knows that a reading is right calls `allow`.
+- A clock reading is *plausible* if it lies within the 20 years after the build date.
+- A plausible reading of quality `ntp` is *trusted*, and overrides all earlier assumptions.
+- A plausible reading of quality `rtc` is trusted if it is not before the last event and is within 24 hours of the
+  expected time. The expected time is this process's first trusted reading plus the monotonic time since then, so a
+  series of small jumps cannot add up to more than 24 hours.
+- While readings are untrusted, time advances with the monotonic clock, and may gain at most one second in total. With
+  an allowance per event, a thousand appends in a second could gain a thousand seconds.
+- An empty store has no last event to count from. It starts from a plausible reading even if that is untrusted, because
+  such a reading is right in most containers. Without a plausible reading, it starts from the build date.
+- `epoch_us` ignores a forward jump of more than 24 hours within one boot, because it could never be moved back. The
+  exception is the change from a hardware clock to synchronised time, since a hardware clock without a battery starts at
+  the time of the last shutdown.
+- An operator who knows that a reading is right can make it trusted through `allow`.
 
 All state is relative to the monotonic clock (offset = epoch - monotonic), which never jumps.
 """
@@ -31,27 +32,27 @@ JUMP_US: Final = 86_400_000_000
 LIFETIME_US: Final = 20 * 365 * 86_400_000_000
 
 APART_US: Final = 60_000_000
-"""Clocks that differ by more than this are reported."""
+"""A difference between clocks above this threshold is reported to the operator."""
 
 FIRST_US: Final = 1_793_491_200_000_000
-"""2026-11-01. No event is older, because shoal was first released then. Unlike the build date, this never changes."""
+"""2026-11-01, the date of shoal's first release, so no event is older. Unlike the build date, it never changes."""
 LAST_US: Final = BUILD_EPOCH_US + LIFETIME_US
 
 
 def happened_us(reading_us: int, epoch_us: int) -> int:
-    """When an event happened, as far as is known: the stored reading, or `epoch_us` if the reading cannot be right.
+    """Return the best estimate of when an event happened: `reading_us` if it is plausible, else `epoch_us`.
 
-    The first release stored the leader's clock unchecked, even if it said 1970.
+    A stored reading can be implausible because the first release stored the leader's clock unchecked, even in 1970.
     """
     return reading_us if FIRST_US <= reading_us <= LAST_US else epoch_us
 
 
 def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_us: int = LAST_US) -> int:
-    """The time of an event, or its arrival if the time is later than that by a trusted clock.
+    """Return an event's time `time_us`, capped at its arrival time `arrived_us` if the clock can be trusted.
 
-    `now_us` is the current time, or None if the clock is not trusted. Events do not record how good the clock was at
-    their arrival, and a sender may have known the time better than the board. So the arrival counts only if the clock
-    has been trusted since then, or if the event's time is still in the future and therefore cannot be right.
+    `now_us` is the current time, or None if the clock is not trusted now. Events do not record how good the clock was
+    at their arrival, and a sender may have had a better clock than the board. So the cap applies in only two cases: the
+    clock has been trusted since the arrival, or the event's time is still in the future and must be wrong.
     """
     if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
         return min(time_us, arrived_us)
@@ -61,8 +62,8 @@ def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_u
 class Known(NamedTuple):
     """The state that is kept between clock readings. Offsets are epoch minus monotonic time, in microseconds.
 
-    `anchor` is the offset of the first trusted reading, or of the first `synchronised` one if there was any. `ceiling`
-    is the offset of the latest time that an untrusted reading may lead to. Both are None before the first reading.
+    `anchor` is the offset of the first `synchronised` reading or, until there is one, of the first trusted reading.
+    `ceiling` is the largest offset that an untrusted reading may produce. Both are None before the first reading.
     """
 
     anchor: int | None = None
@@ -72,7 +73,7 @@ class Known(NamedTuple):
 
 
 class Times(NamedTuple):
-    """The current time as far as is known, and the current time for ordering events."""
+    """Two values of the current time: the best estimate (`time_us`), and the one that orders events (`order_us`)."""
 
     time_us: int
     order_us: int
@@ -97,7 +98,7 @@ def evaluate_reading(
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # once known, synchronised time takes precedence over event times from other nodes
+    else:  # once this node has been synchronised, ignore event times from other nodes
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False
@@ -116,33 +117,35 @@ def _is_trusted(known: Known, reading: WallReading, offset: int, last_us: int) -
 
 
 Disagreement = Literal["order-ahead", "clock-not-believed"]
-"""`order-ahead`: events are ordered by a time in the future, because a clock was ahead.
+"""A clock problem to report to the operator.
 
-`clock-not-believed`: events get another time than the clock shows.
+`order-ahead` means that events are ordered by a time in the future, because a clock was once ahead.
+`clock-not-believed` means that the clock is distrusted, so event times differ from what it shows.
 """
 
 
 def disagreement(times: Times, reading_us: int, latest_us: int) -> Disagreement | None:
-    """What the operator should know about the clock, if anything. `latest_us` is the `epoch_us` of the latest event."""
+    """Return the clock problem to report to the operator, or None. `latest_us` is the latest event's `epoch_us`."""
     if abs(reading_us - times.time_us) > APART_US:
         return "clock-not-believed"
     return "order-ahead" if latest_us - times.time_us > APART_US else None
 
 
 class EventTime:
-    """Applies `evaluate_reading` to each reading of one process, and keeps its state."""
+    """Applies `evaluate_reading` to each clock reading of a process, and keeps the state between readings."""
 
     def __init__(self) -> None:
         self._known = Known()
         self.trusted = False
         """Whether the last reading was trusted."""
         self.disagreement: Disagreement | None = None
-        """What was wrong with the clock at the last entry that this node proposed."""
+        """The clock problem, if any, that was found when this node proposed its latest entry."""
 
     def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:
-        """The times for events that are appended now; `last_us` is as in `evaluate_reading`.
+        """Return the timestamps for events that are appended now. `last_us` is as in `evaluate_reading`.
 
-        Both may be earlier than those of previous events. The state machine makes sure that `epoch_us` increases.
+        Both timestamps may be earlier than those of previous events. The state machine ensures that `epoch_us`
+        increases.
         """
         time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
         steady_us = monotonic_ms * 1000 + (self._known.anchor or 0)

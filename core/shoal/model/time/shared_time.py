@@ -6,8 +6,8 @@ A node whose own clock is synchronised uses that clock. Any other node uses the 
 2. A time that an operator set on any node, if it was set more recently than this node's time was confirmed.
 3. The time of nodes that were synchronised earlier, if this node has no time yet.
 
-A known time is kept as an offset from the monotonic clock, which never jumps. It records its origin and the number of
-nodes that forwarded it, so that a node does not mistake its own time for that of another.
+A known time is kept as an offset from the monotonic clock, which never jumps. Its origin and hop count are kept with
+it, so that a node recognises its own time when a peer sends that time back.
 """
 
 from __future__ import annotations
@@ -22,18 +22,21 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.model.time.event_time import LAST_US
 
 LIVE_MS: Final = 10_000
-"""A node counts as synchronised for this long after it last was. Nodes are polled every second."""
+"""A node still counts as synchronised for this long after its last synchronised reading. Polls are 1 s apart."""
 HOPS_MAX: Final = 8
 TRIP_MS_MAX: Final = 2_000
-"""A response that took longer than this is too imprecise to use."""
+"""The maximum round-trip time of a usable response. The time in a slower response is too imprecise."""
 READING_US: Final = 10_000
-"""How much two correct clocks may seem to differ, in addition to half of the round trip."""
+"""The measurement error allowed between two correct clocks, in addition to half the round-trip time."""
 LATER_MS: Final = 5_000
-"""A time set by an operator replaces another only if it is this much newer, since different clocks measure the ages."""
+"""A time set by an operator replaces the known time only if it was set at least this much more recently.
+
+The margin is needed because the two ages are measured by different clocks.
+"""
 
 
 SHOWN_US_MAX: Final = 253_370_764_800_000_000
-"""The year 9999. Later times cannot be written."""
+"""The start of the year 9999. Later times are rejected, because they may not fit the timestamp format."""
 
 TimeSource = Literal["ntp", "peer", "told", "held", "rtc", "unknown"]
 SOURCES: Final[Mapping[str, TimeSource]] = {each: each for each in get_args(TimeSource)}
@@ -43,8 +46,8 @@ class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
     """A node's report of its time. New fields must be added at the end.
 
     `source` is as in `BoardTime`. `known_by` is the node where the time originated, or empty if there is none. That
-    node got the time from NTP or, if `told` is set, from an operator. `age_s` is how long that node has relied on its
-    own clock since then, and `hops` is how many nodes have forwarded the time.
+    node got the time from NTP or, if `told` is set, from an operator. `age_s` is the number of seconds since it did so,
+    and `hops` is the number of nodes that have forwarded the time.
     """
 
     time_us: int
@@ -69,10 +72,10 @@ class BoardTime(msgspec.Struct, frozen=True):
 
 
 class KnownTime(NamedTuple):
-    """A time that can be used: its offset from this node's monotonic clock, and its origin as in TimeMessage.
+    """A usable time, stored as an offset from this node's monotonic clock.
 
-    `since_ms` is when the originating node's clock was last known to be right. `error_us` is the uncertainty of the
-    offset.
+    `known_by`, `told` and `hops` describe its origin, as in `TimeMessage`. `since_ms` is when the originating node's
+    clock was last known to be right. `error_us` is the uncertainty of the offset.
     """
 
     offset_us: int
@@ -84,12 +87,12 @@ class KnownTime(NamedTuple):
 
 
 def is_plausible(time_us: int) -> bool:
-    """Whether this can be the current time."""
+    """Return whether `time_us` is plausible as the current time."""
     return BUILD_EPOCH_US <= time_us <= LAST_US
 
 
 def known_from(message: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | None:
-    """The time from a response that took `trip_ms`, or None if it cannot be used."""
+    """Convert a response with round-trip time `trip_ms` to a `KnownTime`. Return None if it is unusable."""
     if not message.known_by or not is_plausible(message.time_us) or trip_ms > TRIP_MS_MAX:
         return None
     if message.age_s < 0 or not 0 <= message.hops < HOPS_MAX:
@@ -108,10 +111,10 @@ def known_from(message: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | N
 def choose(
     known: KnownTime | None, received: Iterable[KnownTime], own_id: str, now_ms: int
 ) -> KnownTime | None:
-    """Choose the time for a node without a synchronised clock. `known` is the time that it used before.
+    """Choose the time for a node without a synchronised clock. `known` is the node's previous choice.
 
-    A time that originated on this node and comes back from others counts only if this node has since lost it, for
-    example in a restart.
+    Other nodes may echo a time that originated on this node. Such a time is used only if `known` is None, for example
+    after a restart.
     """
     others = [each for each in received if known is None or each.known_by != own_id]
     live = [each for each in others if not each.told and now_ms - each.since_ms < LIVE_MS]
@@ -122,15 +125,15 @@ def choose(
         return latest if latest is None or latest.told else _middle([e for e in others if not e.told])
     if latest is not None and latest.told and latest.since_ms > known.since_ms + LATER_MS:
         return latest
-    # An update from the node that forwarded the time is slightly more precise than this node's own clock.
+    # Prefer a fresh report of the same time, which is slightly more precise than extrapolating with the local clock.
     same = [e for e in others if (e.known_by, e.told, e.hops) == (known.known_by, known.told, known.hops)]
     return _steady(known, same[0]) if same else known
 
 
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
-    """Return the median of the times, counting each originating node once. Of two middle values, it is the earlier.
+    """Return the lower median of the times, counting each originating node once.
 
-    The node whose time was used `before` is preferred while the median agrees with it.
+    If the originating node of `before` agrees with the median within its error, return that node's time instead.
     """
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):
@@ -143,7 +146,7 @@ def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> Known
 
 
 def _steady(known: KnownTime | None, found: KnownTime) -> KnownTime:
-    """`found`, but with the offset unchanged if the difference is within the error."""
+    """Return `found`, but keep the offset of `known` if the two offsets agree within the measurement error."""
     if known is not None and abs(known.offset_us - found.offset_us) <= found.error_us:
         return found._replace(offset_us=known.offset_us)
     return found

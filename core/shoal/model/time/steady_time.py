@@ -1,8 +1,8 @@
 """Decides whether the time of a board is reliable enough to remove events by their age.
 
-The clock must have been synchronised for 24 hours without a jump. These hours add up across restarts. Only the clock
-says how long a board was off, so each such gap counts towards the age of events after 24 more hours. A clock that comes
-back wrong from a restart therefore removes nothing earlier than one that jumps while the node runs.
+The clock must have been synchronised for 24 hours without a jump. These hours add up across restarts. Downtime can be
+measured only by the wall clock, so it adds to the age of events only after another 24 synchronised hours. A clock that
+is wrong after a restart therefore meets the same delay as a clock that jumps while the node runs.
 """
 
 from __future__ import annotations
@@ -16,18 +16,22 @@ from shoal.base.clock import WallReading
 
 HOUR_MS: Final = 3_600_000
 STEADY_MS: Final = 24 * HOUR_MS
-"""How long the clock must be synchronised without a jump, so that one wrong clock cannot delete a year of events."""
+"""How long the clock must be synchronised without a jump before events are removed by age.
+
+The delay keeps a briefly wrong clock from deleting a year of events.
+"""
 JUMP_US: Final = 60_000_000
 GAP_US: Final = 30 * 86_400_000_000
-"""A longer gap at a restart counts as a jump."""
+"""Downtime longer than this is treated as a clock jump."""
 
 _Amount = Annotated[int, Meta(ge=0)]
 
 
 class Observed(msgspec.Struct, frozen=True):
-    """The clock showed `wall_us` when it had been synchronised for `steady_ms` in total.
+    """An observation of the clock: it showed `wall_us` after a total of `steady_ms` of synchronised running time.
 
-    `gaps_us` has the recent periods in which the node was stopped, keyed by the `steady_ms` at which they expire.
+    `gaps_us` records recent downtime, which does not yet add to the age of events. Each key is the value of `steady_ms`
+    at which the downtime starts to count, and each value is the length of the downtime.
     """
 
     wall_us: _Amount
@@ -38,8 +42,9 @@ class Observed(msgspec.Struct, frozen=True):
 class ClockState(NamedTuple):
     """A reading of the clock, and how far it is trusted.
 
-    `steady_us` is a time that has certainly been reached. It is None until the clock has been synchronised for
-    `wait_ms` more. This process has seen the clock synchronised without a jump since it showed `since_us`.
+    `steady_us` is a safe lower bound for the current time. It is None while the clock must still stay synchronised for
+    another `wait_ms`. `since_us` is the wall-clock time since which this process has seen the clock synchronised
+    without a jump.
     """
 
     reading: WallReading = WallReading(0, "unknown")
@@ -49,7 +54,7 @@ class ClockState(NamedTuple):
 
 
 def waiting_reason(clock: ClockState) -> str | None:
-    """Why events are not removed by age now, and what to do about it. None if they are."""
+    """Return a message that explains why removal by age is waiting, or None if it is not waiting."""
     if clock.steady_us is not None:
         return None
     if clock.reading.quality != "ntp":
@@ -69,7 +74,7 @@ class SteadyTime:
 
     def __init__(self, observed: Observed | None = None) -> None:
         self.observed = observed
-        """What to pass to the next process."""
+        """The state to save, so that the next process can continue from it."""
         self._first: tuple[Observed, int] | None = None
         """The first observation of this process since the last jump, and its monotonic time in milliseconds."""
 
@@ -77,7 +82,8 @@ class SteadyTime:
         """Take a reading into account, and return the state of the clock."""
         now_us = reading.epoch_us
         if reading.quality != "ntp":
-            if self._first is not None:  # otherwise the board has just started, and NTP needs some time
+            # If None, the board has just started and NTP may still be synchronising.
+            if self._first is not None:
                 self._first = self.observed = None
             return ClockState(reading)
         first, first_ms = self._first or (_resumed(self.observed, now_us), monotonic_ms)
@@ -94,7 +100,7 @@ class SteadyTime:
 
 
 def _resumed(before: Observed | None, now_us: int) -> Observed:
-    """The first synchronised reading after a restart."""
+    """Return the observation for the first synchronised reading after a restart, continuing `before` if plausible."""
     if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
         return Observed(now_us)
     # Rounding up to the hour keeps the number of gaps small, however often the board restarts.

@@ -1,4 +1,4 @@
-"""Reads the times that callers give, and time spans between two of them."""
+"""Parses the timestamps and time spans that callers supply."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ FORMS: Final = (
     "microseconds since 1970"
 )
 YEAR_US: Final = 365 * 86_400 * 1_000_000
-"""Any date before the year 2969, counted in seconds or milliseconds, is a smaller number than this."""
+"""A year in microseconds. Any date before 2969 is a smaller number if mistakenly given in seconds or milliseconds."""
 
 _LEAST_SECONDS: Final = 10**8
-"""March 1973. A smaller number is not a likely date in any unit."""
+"""March 1973 in seconds since 1970. A smaller number is not a likely date in any unit."""
 _LEAST_MILLISECONDS: Final = 10**10
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -35,7 +35,7 @@ _RFC_3339: Final = re.compile(
 
 
 class Exact(int):
-    """Microseconds that come from a date or a calculation, so that their unit is certain however small they are."""
+    """A timestamp known to be in microseconds, even if it is small, because it came from a date or a calculation."""
 
     __slots__ = ()
 
@@ -55,7 +55,7 @@ ALWAYS: Final = Span()
 
 
 def happened(row: Sequence[Any]) -> int:
-    """When a recorded event (shoal.model.rows.Row) happened, as far as is known: `Event.clock_us`."""
+    """Return the best estimate of when the event in a row happened. This is the value of `Event.clock_us`."""
     at: int = row[CLOCK_US] if row[OCCURRED_US] is None else row[OCCURRED_US]
     return at
 
@@ -95,7 +95,7 @@ def _of_datetime(value: datetime) -> int:
 
 
 def occurred(value: Any, pointer: str) -> int:
-    """Like `parse_timestamp`, but for a new event, so a number that looks like seconds or milliseconds is refused."""
+    """Parse a new event's time like `parse_timestamp`, but refuse numbers that look like seconds or milliseconds."""
     time_us = parse_timestamp(value, pointer)
     if _looks_like_other_unit(time_us):
         raise wrong_unit(time_us, pointer)
@@ -107,7 +107,10 @@ def _looks_like_other_unit(time_us: int) -> bool:
 
 
 def is_doubtful_bound(time_us: int) -> bool:
-    """Whether a parsed timestamp was given as a number, and makes sense as a bound only for events of 1970."""
+    """Return whether a time bound was given as a number so small that it is probably not in microseconds.
+
+    Read as microseconds, the number lies within a year of 1970-01-01.
+    """
     return _looks_like_other_unit(time_us) or (0 < time_us < YEAR_US and not isinstance(time_us, Exact))
 
 
@@ -128,7 +131,10 @@ def as_sent(time_us: int) -> int | str:
 
 
 def between(since: Any, until: Any, pointer: str = "") -> Span | None:
-    """The span between two times, either of which may be None; None if both are. Raises InvalidRequest."""
+    """Return the span from `since` to `until`, or None if both are None. Raises InvalidRequest.
+
+    A single None leaves that end of the span open.
+    """
     if since is None and until is None:
         return None
     return Span(

@@ -23,10 +23,10 @@ _Id = Annotated[str, Meta(pattern=_ID_PATTERN)]
 
 
 class SentCorrection(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Adds `shift_us` microseconds, which may be negative, to the `clock_time` of the events at these positions.
+    """Adds `shift_us` microseconds to the `clock_time` of the events from `from_position` to `to_position`.
 
-    Both positions are included. Events that were sent with `occurred_at` keep their time. With an `id`, the request can
-    be repeated safely: the correction is applied once.
+    Both positions are included, and the shift may be negative. Events that were sent with `occurred_at` keep their
+    time. A request with an `id` can be repeated safely, because the correction is applied only once.
     """
 
     from_position: _Position
