@@ -1,4 +1,4 @@
-"""The entry point of `shoal`. It imports the rest lazily, so that Ctrl-C during imports prints no traceback."""
+"""The entry point of `shoal`. Imports happen inside `main`, so that Ctrl-C during them prints no traceback."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import sys
 
 def main() -> None:
     """Run the command line of this process."""
-    gc.set_threshold(20_000)  # by default, collections take a tenth of the time of the imports
+    gc.set_threshold(20_000)  # at the default threshold, garbage collection takes 10% of the import time
     try:
         from shoal.system.utf8_mode import use_utf8
 

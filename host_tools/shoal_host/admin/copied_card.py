@@ -1,8 +1,8 @@
-"""`shoal ca rename`: give a copied card an identity of its own.
+"""`shoal ca rename`: give a copied SD card an identity of its own.
 
-A copy has the name, the key and the data of its original. The key and the name are replaced. The data is moved aside,
-since it belongs to the original, and two nodes with one history of votes and acknowledgements lose events. All other
-files of the node, such as its access tokens, stay.
+A copied card has the same node name, key and data as the original card. The command replaces the key and the name. It
+moves the data aside, because a cluster loses events if two nodes share one history of votes and acknowledgements. All
+other files of the node, such as its access tokens, stay.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ _KEYS: Final = (identity.CERTIFICATE_FILE, identity.KEY_FILE, identity.NEXT_KEY_
 
 
 def rename_card(authorities: Authorities, node_id: str, tls_dir: Path, data_dir: Path) -> Path | None:
-    """Give a stopped board a new identity. Returns where its data was moved, or None if its log was empty.
+    """Give a stopped node a new identity, and move its data aside.
 
-    It is safe to call this again after an interruption. Raises ConfigError, DataDirLocked, CertificateError, OSError.
+    Returns the directory that the data was moved to, or None if the node's log was empty. The call is safe to repeat
+    after an interruption. Raises ConfigError, DataDirLocked, CertificateError, OSError.
     """
     certificate = tls_dir / identity.CERTIFICATE_FILE
     if certificate.exists() and subject_of(certificate.read_bytes()).node_id == node_id:
@@ -61,7 +62,7 @@ def _put_data_aside(data_dir: Path) -> Path | None:
 
 
 def _has_entries(journal_dir: Path) -> bool:
-    """Whether the node has ever joined or bootstrapped a cluster."""
+    """Return whether the journal has entries, which means that the node has joined or bootstrapped a cluster."""
     if not journal_dir.exists():
         return (journal_dir.parent / "db").exists()  # an interrupted call has moved the journal already
     nobody = Identity("", "", b"")

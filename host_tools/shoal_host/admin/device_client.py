@@ -1,4 +1,4 @@
-"""The client of a board's `/v1/device`. All calls raise ShoalError."""
+"""The HTTP client for a board's `/v1/device` API. Any call may raise ShoalError."""
 
 from __future__ import annotations
 
@@ -41,26 +41,26 @@ class DeviceClient:
         return await self.get("", DeviceStatus)
 
     async def log(self, service: str, cursor: str | None = None) -> LogText:
-        """The output of a service. With the `cursor` of an earlier response, only the output since then."""
+        """Return the output of a service. If `cursor` from an earlier response is given, return only newer output."""
         return await self.get(
             f"/logs/{quote(service, safe='')}", LogText, **({"cursor": cursor} if cursor else {})
         )
 
     async def get(self, path: str, shape: type[T], **query: str) -> T:
-        """Read a resource."""
+        """Send a GET request for `path`, and decode the response as `shape`."""
         return await self._request(Outgoing("GET", _PREFIX + path, query), shape)
 
     async def change(self, method: str, path: str, body: msgspec.Struct | None = None, **query: str) -> None:
-        """Request a change. It is sent only once."""
+        """Send a request that changes the board. The request is never retried."""
         outgoing = Outgoing(
             method, _PREFIX + path, query, None if body is None else msgspec.json.encode(body)
         )
         await self._exchange.send(self.url, outgoing, SLOWEST_RESPONSE_S * 1000 + _CONNECT_MS, _CONNECT_MS)
 
     async def upload(self, collection: str, file: Path, progress: Callable[[int, int], None]) -> str:
-        """Upload the part of a file that the board does not have yet, and return the file's SHA-256.
+        """Upload a file, resuming any earlier partial upload, and return the file's SHA-256.
 
-        `progress` is called with the number of bytes that the board has, and the file's size.
+        `progress` is called with the number of bytes that the board has received so far, and the file's size.
         """
         sha256, total = await asyncio.to_thread(_describe, file)
         path, size = f"{collection}/{sha256}", CHUNK_BYTES
@@ -119,7 +119,7 @@ def _read(file: Path, start: int, size: int) -> bytes:
 
 @asynccontextmanager
 async def connect_device(url: str, token: str | None, ca_file: Path | None) -> AsyncIterator[DeviceClient]:
-    """A client for the board at `url`."""
+    """Yield a client for the board at `url`, and close the client afterwards."""
     check_sendable(token or "")
     exchange = HttpExchange(token, None if ca_file is None else await asyncio.to_thread(trusting, ca_file))
     try:
@@ -129,7 +129,7 @@ async def connect_device(url: str, token: str | None, ca_file: Path | None) -> A
 
 
 def with_device(target: Target, use: Callable[[DeviceClient], Awaitable[T]]) -> T:
-    """Run a command's work on the one board that `target` names."""
+    """Call `use` with a client for the board in `target`. Raises Failure unless `target` has exactly one URL."""
     if len(target.urls) != 1:
         raise Failure(
             f"this command is for one board: choose one of {', '.join(target.urls)} with --url", USAGE

@@ -1,4 +1,7 @@
-"""Pure functions that turn the nodes' views into findings for `shoal cluster status` and `shoal doctor`."""
+"""Pure functions that find problems in a cluster, for `shoal cluster status` and `shoal doctor`.
+
+Their input is each node's view: the state of the cluster as that node reports it.
+"""
 
 from __future__ import annotations
 
@@ -34,12 +37,12 @@ class Finding:
 
 
 def best_view(found: Sequence[View]) -> View:
-    """The view of the latest leader or, without a leader, of the most up-to-date node."""
+    """Return the view of the leader with the highest term, or of the most up-to-date node if none is leader."""
     return max(found, key=lambda view: (view["role"] == "leader", view["term"], view["last_index"]))
 
 
 def diagnose(asked: Sequence[Asked]) -> list[Finding]:
-    """All findings, the worst first."""
+    """Return the findings for the responses of the queried nodes, the most severe first."""
     found = [each.view for each in asked if each.view is not None]
     if not found:
         return [Finding("error", str(each.error), _todo(each.error)) for each in asked]
@@ -59,7 +62,7 @@ def diagnose(asked: Sequence[Asked]) -> list[Finding]:
 
 
 def takes_writes(findings: Iterable[Finding]) -> bool:
-    """Whether the cluster accepts writes and is not split, according to the findings."""
+    """Return whether the cluster accepts writes and has no split brain, that is, no finding is an error."""
     return all(finding.level != "error" for finding in findings)
 
 
@@ -88,7 +91,7 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
 
 
 def _conflicts(found: Sequence[View]) -> Iterator[Finding]:
-    """Findings about nodes that share an identity. Earlier releases do not report these."""
+    """Yield a finding for each node that reports an identity conflict. Earlier releases report no conflicts."""
     for view in found:
         what, _, todo = view.get("conflict", "").partition(". ")
         if what:
@@ -204,7 +207,10 @@ def _non_members(view: View) -> Iterator[Finding]:
 
 
 def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
-    """The table of members: id, role, url, alive and lag. A missing lag is computed from the member's own view."""
+    """Return a table row for each member: id, role, url, alive and lag.
+
+    If `view` gives no lag for a member, the lag is computed from that member's own view in `found`.
+    """
     own = {each["node_id"]: each for each in found}
     rows = []
     for member in view["members"]:

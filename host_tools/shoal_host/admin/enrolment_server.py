@@ -1,4 +1,4 @@
-"""Enrol nodes from the operator's machine, so that no node needs the authority's key."""
+"""Enrols nodes from the operator's machine, so that no node needs the key of the certificate authority."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
 from shoal.system.listening import take_address
 
 NODE_ID: Final = "enrolment-desk"
-"""The node id in this machine's temporary certificate, whose key is not kept."""
+"""The node id in the temporary certificate that the enrolment server issues to itself. The key is never kept."""
 _HANDSHAKE_S: Final = 5.0
 
 
@@ -38,7 +38,10 @@ class _LogForwarder(logging.Handler):
 async def serve_enrolment(
     ca_dir: Path, listen: str, *, ready: Callable[[tuple[str, int]], None], report: Callable[[str], None]
 ) -> None:
-    """Enrol nodes until SIGTERM or Ctrl-C. `ready` gets the address and `report` the log lines. Raises ConfigError."""
+    """Serve enrolment requests until SIGTERM or Ctrl-C. Raises ConfigError.
+
+    `ready` is called with the listening address, and `report` is called with each log message.
+    """
     identity = await asyncio.to_thread(_own_identity, ca_dir)
     identity.accept.set_alpn_protocols([ENROLMENT])
     enroller = Enroller(ca_dir, lambda: identity.key_hash, clock=SystemClock())

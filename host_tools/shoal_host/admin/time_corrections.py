@@ -1,4 +1,4 @@
-"""Finds the events that a wrong clock has timestamped, and parses the shift by which they are corrected."""
+"""Selects events whose timestamps came from a wrong clock, and parses the time shift that corrects them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from shoal_host.terminal.output import local_time
 
 
 def read_shift(text: str) -> int:
-    """Returns the microseconds of a shift such as `-400d` or `+1h30m`. Raises ValueError with valid examples."""
+    """Parse a shift such as `-400d` or `+1h30m` into microseconds. Raises ValueError with examples of valid input."""
     compact = text.replace(" ", "").lower()
     shift_us = duration_us(compact[1:] if compact.startswith(("+", "-")) else compact)
     if not shift_us:
@@ -28,7 +28,7 @@ def read_shift(text: str) -> int:
 
 
 class Shift(click.ParamType[int]):
-    """The microseconds to add to the timestamps of events."""
+    """A Click type that parses a shift into the microseconds to add to the timestamps of events."""
 
     name = "SHIFT"
 
@@ -40,7 +40,7 @@ class Shift(click.ParamType[int]):
 
 
 class TimeSpan(click.ParamType[tuple[int, int]]):
-    """Two times with `..` between them, as microseconds since 1970."""
+    """A Click type that parses `TIME..TIME` into a pair of microseconds since 1970."""
 
     name = "TIME..TIME"
 
@@ -70,7 +70,7 @@ class EventRange:
     last: Event
 
     def describe(self, store: str, shift_us: int) -> str:
-        """Describe how the correction changes these events."""
+        """Describe how a shift of `shift_us` would change the times of the first and the last event."""
         first, last = self.first, self.last
         return (
             f"events {first.position} to {last.position} of store {store}: "
@@ -80,7 +80,10 @@ class EventRange:
 
 
 async def at_positions(store: Store, first: int, last: int | None) -> EventRange:
-    """Returns the events from `first` to `last`, or to the head if `last` is None. Raises InvalidRequest."""
+    """Return the range of events from position `first` to position `last`.
+
+    If `last` is None, the range ends at the newest event. Raises InvalidRequest if the range is empty.
+    """
     begin = await store.streams.read_all(max(first - 1, 0), 1)
     end = await store.streams.read_all(None if last is None else last + 1, 1, "backward")
     if not begin or not end or begin[0].position > end[0].position:
@@ -89,7 +92,10 @@ async def at_positions(store: Store, first: int, last: int | None) -> EventRange
 
 
 async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
-    """Returns the events whose times are in the range. Raises InvalidRequest if other events lie between them."""
+    """Return the range of events whose times are between `since_us` and `until_us`.
+
+    Raises InvalidRequest if there are no such events, or if they are interleaved with events of other times.
+    """
     streams = store.streams
     begin = await streams.read_all(None, 1, since=since_us, until=until_us)
     end = await streams.read_all(None, 1, "backward", since=since_us, until=until_us)

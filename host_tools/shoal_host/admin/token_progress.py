@@ -1,4 +1,4 @@
-"""Follow a new or revoked token as the change spreads through a cluster."""
+"""Waits for the creation or revocation of an access token to reach all nodes of a cluster."""
 
 from __future__ import annotations
 
@@ -19,9 +19,10 @@ _STARTUP_S: Final = 5.0
 def shares_tokens(
     data_dir: Path, now_s: Callable[[], float] = time.monotonic, sleep: Callable[[float], None] = time.sleep
 ) -> bool:
-    """Whether the node belongs to a cluster that shares its tokens. Raises ConfigError.
+    """Return whether the node belongs to a cluster that replicates its access tokens. Raises ConfigError.
 
-    A node that has just discovered its peers needs a moment to record that, so this function may wait.
+    The function may wait a few seconds, because a node that has just discovered its peers has not written its token
+    record yet.
     """
     until_s = now_s() + _STARTUP_S
     while (record := load_record(data_dir)) is None:
@@ -32,7 +33,7 @@ def shares_tokens(
 
 
 def other_nodes(data_dir: Path) -> str:
-    """The names of the node's known peers, or "" for a standalone node."""
+    """Return the comma-separated names of the node's known peers, or "" for a standalone node."""
     from shoal.peers.known_peers import load_peers
 
     return ", ".join(one_line(peer.node_id) for peer in load_peers(data_dir))
@@ -47,9 +48,10 @@ def follow(
     now_s: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> bool:
-    """Wait until all nodes know that a token was created (`made`) or revoked. Returns False on a timeout.
+    """Wait until all nodes know that a token was created (if `made`) or revoked (otherwise).
 
-    Prints the nodes that it waits for, whenever they change. Raises ConfigError.
+    Prints the list of outstanding nodes whenever that list changes. Returns False after `patience_s`, or if the local
+    node is not running. Raises ConfigError.
     """
     what = "has the token" if made else "refuses the token"
     if not in_use(data_dir):
@@ -70,7 +72,7 @@ def follow(
 
 
 def _waits_for(record: TokenRecord, token_id: str, *, made: bool) -> str:
-    """Describe the nodes that do not have the change yet, or return "" if all have it."""
+    """Describe the nodes that have yet to apply the token's creation or revocation. Return "" if there are none."""
     if token_id in record.unshared or (token_id in record.seen) is not made:
         return "a majority of the nodes to agree"
     return ", ".join(one_line(node_id) for node_id in record.waits_for)

@@ -29,15 +29,15 @@ _DURATION: Final = re.compile(f"(?:{_DURATION_PART.pattern})+")
 
 
 def duration_us(text: str) -> int | None:
-    """Returns the microseconds of a duration such as `1y`, `1.5h`, `90 min` or `1h30m`, or None for any other text."""
+    """Parse a duration such as `1y`, `1.5h`, `90 min` or `1h30m` into microseconds. Return None if it is invalid."""
     if not _DURATION.fullmatch(text) or re.search(r"y(ears?)? ?[0-9.]+ ?m(?!in)", text):
-        return None  # 1y6m probably means six months, not six minutes
+        return None  # `1y6m` is refused too: the user probably means six months, but `m` is minutes
     parts = _DURATION_PART.findall(text)
     return round(sum(Decimal(number) * DURATIONS_MS[unit[0]] * 1000 for number, unit in parts))
 
 
 class Amount(click.ParamType[int]):
-    """A number with a unit, such as 90d or 2G."""
+    """A Click type for a number with a unit, such as 90d or 2G."""
 
     def __init__(self, name: str, units: Mapping[str, int], example: str) -> None:
         self.name = name
@@ -66,14 +66,17 @@ class Amount(click.ParamType[int]):
 
 
 class Age(NamedTuple):
-    """An age or a time as a number, and a warning if it was typed in minutes that could be meant as months."""
+    """A parsed age or time. `warning` is set if the user typed minutes, as in `6m`, but may have meant months."""
 
     value: int
     warning: str | None
 
 
 class MinutesNoticed(click.ParamType[Age]):
-    """Wraps the type of an option that removes events, to warn when `6m` may have been meant as six months."""
+    """A Click type that wraps `inner`, and adds a warning if a value such as `6m` (minutes) may mean months.
+
+    It is used for options that remove events.
+    """
 
     def __init__(self, inner: click.ParamType[int]) -> None:
         self.name = inner.name

@@ -1,4 +1,4 @@
-"""Spellings of earlier releases. They still work, but neither help nor completion shows them."""
+"""Aliases for the option and command names of earlier releases. Help and shell completion hide them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import click
 
 
 class _FormerOption(click.Option):
-    """An alias for an option of the same command. The current option holds the value and is named in errors."""
+    """A hidden alias for the option `now`. The value is stored in `now`, and error messages name `now`."""
 
     def __init__(self, spellings: Sequence[str], *, now: str) -> None:
         super().__init__(spellings, hidden=True, expose_value=False, help=f"Former spelling of {now}.")

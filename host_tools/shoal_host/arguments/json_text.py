@@ -22,13 +22,17 @@ _REMEDIES: Final = (
     (r"[\]}]\s*[\[{]", "write each value on a line of its own"),
     (r'^[^\[{"]*$', "text needs quotes of its own: '\"text\"'"),
 )
-"""Common mistakes outside JSON strings, and their remedies. The first match applies."""
+"""Patterns for common JSON mistakes, each with its remedy.
+
+The patterns are matched against the text outside string literals, and the first match applies.
+"""
 
 
 def read_json(text: str | bytes, what: str) -> Any:
-    """Returns the value of `text`. Raises InvalidRequest, which names `what` and gives a reason and a remedy.
+    """Parse `text` as strict JSON. Raises InvalidRequest with the input's name (`what`), a reason and a remedy.
 
-    A plain decoder would drop one of two equal keys and round numbers, but the data must be stored as written.
+    Data must be stored as written. An ordinary decoder is unsuitable, because it drops duplicate keys and rounds
+    numbers.
     """
     raw = os.fsencode(text) if isinstance(text, str) else text
     try:

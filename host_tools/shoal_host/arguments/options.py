@@ -1,4 +1,4 @@
-"""Options that many commands share, and the connection to the store that they name."""
+"""Options that many commands share, and helpers that connect to the store selected by those options."""
 
 from __future__ import annotations
 
@@ -25,12 +25,15 @@ T = TypeVar("T")
 
 
 def _ignore(_change: ShoalError | None) -> None:
-    """Ignore the notification."""
+    """Do nothing. This function is the default for `Target.on_tail`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The store that a command connects to. `on_tail` is called when a tail loses or regains its node."""
+    """The store that a command connects to.
+
+    `on_tail` is called when a tail (a live read of new events) loses or regains the connection to its node.
+    """
 
     urls: tuple[str, ...]
     token: str | None
@@ -59,7 +62,7 @@ class Environment:
 
 
 class Name(click.ParamType[str]):
-    """A text that is not empty. The node checks its length."""
+    """A Click type for a non-empty string. The maximum length is left to the node to check."""
 
     name = "TEXT"
 
@@ -71,7 +74,7 @@ NAME: Final = Name()
 
 
 def _addresses(ctx: click.Context, param: click.Parameter, urls: tuple[str, ...]) -> tuple[str, ...]:
-    """Explain how to complete an address that is not a URL. `shoal.connect` checks everything else."""
+    """Reject a --url value that contains a comma or lacks a scheme. `shoal.connect` checks everything else."""
     for url in urls:
         if "," in url:
             raise click.BadParameter(f"{url!r}: for several nodes repeat --url", ctx, param)
@@ -190,7 +193,7 @@ def expect_json(ctx: click.Context, arguments: list[str]) -> None:
 
 
 def environment() -> Environment:
-    """The running command's environment."""
+    """Return the `Environment` in the current Click context, or the default `Environment`."""
     return click.get_current_context().find_object(Environment) or Environment()
 
 

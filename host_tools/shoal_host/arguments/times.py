@@ -14,9 +14,9 @@ from shoal_host.arguments.amounts import duration_us
 from shoal_host.terminal.exits import one_line
 
 Edge = Literal["since", "until", "at"]
-"""Which end of a range a time is, or `at` for the time of an event.
+"""The role of a time: the start of a range (`since`), the end of a range (`until`), or an event's time (`at`).
 
-A date means the start of that day for `since`, and its end for `until`.
+A date without a time means the start of that day for `since`, and the end of that day for `until`.
 """
 
 _LOCAL: Final = re.compile(
@@ -25,7 +25,10 @@ _LOCAL: Final = re.compile(
     re.ASCII,
 )
 _NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{8,18}", re.ASCII)
-"""Shorter numbers are more likely a year or a date without dashes than microseconds."""
+"""Matches a timestamp in microseconds: 0, or a number of at least nine digits.
+
+A shorter number is more likely a year, or a date without dashes.
+"""
 _WITH_ZONE: Final = re.compile(r"(.*[0-9]:[0-9:.]*) ?(?:z|utc|gmt|([+-][0-9]{2}):?([0-9]{2}))", re.ASCII)
 _EXAMPLES: Final = (
     "write yesterday, 'yesterday 18:00', 18:00, 2h, '90m ago', 2026-12-12, '2026-12-12 18:00' (in this machine's time "
@@ -34,13 +37,13 @@ _EXAMPLES: Final = (
 
 
 class _Unclear(ValueError):
-    """A local time that is ambiguous or was skipped, because clocks were changed."""
+    """Raised for a local time that occurred twice or never, because of a change such as daylight saving time."""
 
 
 def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) -> int:
-    """Returns a typed time as microseconds since 1970. `zone` is the user's zone, or None for this machine's.
+    """Parse a time that a user typed into microseconds since 1970.
 
-    Raises ValueError with valid examples.
+    `zone` is the user's time zone, or None for this machine's zone. Raises ValueError with examples of valid input.
     """
     typed = " ".join(text.lower().split())
     if _NUMBER.fullmatch(typed):
@@ -67,7 +70,11 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
 
 
 def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
-    """Resolve a local date or time. If it is ambiguous or skipped, choose the time that widens the range."""
+    """Convert a local date or time to microseconds since 1970.
+
+    A change of the clocks can give a local time two interpretations. The earlier one is then used for `since`, and the
+    later one for `until`, so that the range is as wide as possible.
+    """
     if day == "yesterday":
         on = today - timedelta(days=1)
     else:
@@ -83,12 +90,12 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
 
 
 def _placed(local: datetime, zone: tzinfo | None) -> datetime:
-    """Converts to UTC, because Python compares datetimes of the same zone by their wall-clock time."""
+    """Convert a local time to UTC, because Python ignores `fold` when it compares datetimes of the same zone."""
     return (local if zone is None else local.replace(tzinfo=zone)).astimezone(UTC)
 
 
 class When(click.ParamType[int]):
-    """A typed time, converted to microseconds since 1970."""
+    """A Click type that parses a time into microseconds since 1970."""
 
     name = "TIME"
 
@@ -99,7 +106,8 @@ class When(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if self._edge != "at" and _NUMBER.fullmatch(value):
-            return int(value)  # the node checks its unit, since only it knows whether it has events of 1970
+            # The node checks the unit: only the node knows whether it has events dated 1970.
+            return int(value)
         try:
             return read_time(value, self._edge, datetime.now(UTC))
         except ValueError as error:

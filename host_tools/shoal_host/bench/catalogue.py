@@ -1,4 +1,4 @@
-"""Every scenario by name, in the order of the table."""
+"""Maps the name of each benchmark scenario to the scenario, in the order of the report."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from shoal import ANY_VERSION, NewEvent
 
 
 async def main(data_dir: str) -> None:
-    """Print a line as soon as the append is acknowledged."""
+    """Append one event, and print a line as soon as the append is acknowledged."""
     async with shoal.open(data_dir=data_dir) as store:
         await store.streams.append("start", ANY_VERSION, [NewEvent("started", {"by": "benchmark"})])
         sys.stdout.write("appended\n")

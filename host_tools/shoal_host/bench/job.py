@@ -1,7 +1,7 @@
-"""Runs one function in this fresh process: `python -m shoal_host.bench.job MODULE FUNCTION ARGUMENTS`.
+"""Runs one function as a benchmark job: `python -m shoal_host.bench.job MODULE FUNCTION ARGUMENTS`.
 
-The arguments are a JSON array; the result goes to stdout as one line of JSON. Each phase gets such a
-process, so that no measurement inherits the heap, the threads or the caches of an earlier one.
+ARGUMENTS is a JSON array, and the result goes to stdout as one line of JSON. Each phase of a benchmark runs in a new
+process, so that no measurement inherits the heap, threads or caches of an earlier measurement.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 
 def main(arguments: list[str]) -> None:
-    """Call the function, and await it if it is a coroutine function."""
+    """Call the function that `arguments` names, await it if necessary, and print its result as JSON."""
     module, name, text = arguments
     function = getattr(importlib.import_module(module), name)
     result = function(*msgspec.json.decode(text))

@@ -52,7 +52,10 @@ def as_text(rows: Sequence[Row], found: dict[str, Any]) -> str:
 
 
 def _busy(percent: float) -> str:
-    """A note if other processes disturbed the run, since blocked threads then wait for a CPU instead of the disk."""
+    """Return a warning if other processes kept the CPU busy, or "" otherwise.
+
+    On a busy machine, threads wait for a CPU rather than for the disk, which distorts the results.
+    """
     if percent < _BUSY_PERCENT:
         return ""
     return f"The machine was {percent:.0f} % busy with other processes: rates are low, ratios unreliable.\n"
@@ -64,7 +67,7 @@ def one_line(row: Row) -> str:
 
 
 def _lines(row: Row) -> list[tuple[str, ...]]:
-    """The table lines of a row, one for each target. The first line holds the values."""
+    """Return the table lines for a row, one line per target. Only the first line shows the measured values."""
     if row.problem is not None or row.value is None:
         return [(row.what, "not measured", "", row.problem or "", "", "")]
     value = row.value

@@ -52,7 +52,10 @@ def _chosen(only: Sequence[str]) -> list[Scenario]:
 
 
 async def _measure_all(bench: Bench, scenarios: list[Scenario]) -> list[Row]:
-    """Run the scenarios and return their rows. Cancellation stops their processes before files are removed."""
+    """Run the scenarios and return their rows.
+
+    On cancellation, the child processes are stopped before their files are removed.
+    """
     rows: list[Row] = []
     for number, scenario in enumerate(scenarios, start=1):
         print_line(f"[{number}/{len(scenarios)}] {scenario.name}: {scenario.about}")
@@ -64,7 +67,7 @@ async def _measure_all(bench: Bench, scenarios: list[Scenario]) -> list[Row]:
 
 
 async def _rows(bench: Bench, scenario: Scenario) -> list[Row]:
-    """The rows of one scenario. If it cannot be measured, the others still run."""
+    """Run one scenario and return its rows. A failure becomes a row too, so that the other scenarios still run."""
     try:
         return await scenario.measure(bench)
     except (JobFailed, OSError) as error:

@@ -1,4 +1,4 @@
-"""Writes images to cards, and gives each card the settings and keys of its board.
+"""Writes firmware images to SD cards, and provisions each card with the settings and keys for its board.
 
-This is the logic of `shoal flash` and `shoal provision`. Images are built in `shoal_host.image`.
+This package implements `shoal flash` and `shoal provision`. Images are built in `shoal_host.image`.
 """

@@ -1,4 +1,4 @@
-"""Validates and converts one board's settings in a provisioning file. All functions raise ConfigError."""
+"""Validates and converts one board's settings in a provisioning file. Any function may raise ConfigError."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ _SSID_BYTES_MAX: Final = 32
 
 
 def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provisioning:
-    """The record of a board, without the store's settings. Names of files are relative to `base`."""
+    """Build a board's `Provisioning` record, without the shoald settings. File names are relative to `base`."""
     try:
         msgspec.convert(board.node_id, HostName)
     except msgspec.ValidationError as error:
@@ -75,7 +75,7 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
 
 
 def given_store_settings(file: SettingsFile, board: BoardTable) -> dict[str, Any]:
-    """The store's settings in the file, by their dotted names."""
+    """Return the shoald settings that the provisioning file gives for `board`, keyed by their dotted names."""
     flat: dict[str, Any] = {"seeds": list(file.seeds)} if file.seeds else {}
     for name, value in (*file.shoald.items(), *board.shoald.items()):
         flat |= (
@@ -89,7 +89,7 @@ def given_store_settings(file: SettingsFile, board: BoardTable) -> dict[str, Any
 
 
 def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile, str]:
-    """The existing keys and the join token that the file names."""
+    """Read and validate the key files and the join token that the board's settings refer to."""
     files: dict[KeyFile, str] = {}
     if board.join_token_file is not None:
         if board.tls_dir is not None:
@@ -128,7 +128,7 @@ def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile,
 
 
 def _ssh_keys(entry: str, base: Path) -> list[str]:
-    """An entry is a public key, or the name of a file with public keys."""
+    """Return the SSH public keys for `entry`, which is either a key or the name of a file of keys."""
     is_key = re.match(r"(ssh|ecdsa|sk)-\S+\s|\s*-----", entry)
     text = entry if is_key else read_small_file(base / expand_home(entry))
     if "PRIVATE KEY" in text:
@@ -153,7 +153,7 @@ def _wifi(wifi: WifiTable) -> Wifi:
         return Wifi(wifi.ssid, wifi.country.upper(), wifi.password.lower() or None)
     if not re.fullmatch(rb".{8,63}", wifi.password.encode()):
         raise ConfigError("wifi.password", 'write 8 to 63 characters, or "" for an open network')
-    # WPA2 defines this derivation.
+    # Derive the pre-shared key from the passphrase, as WPA2 specifies.
     key = hashlib.pbkdf2_hmac("sha1", wifi.password.encode(), wifi.ssid.encode(), 4096, 32)
     return Wifi(wifi.ssid, wifi.country.upper(), key.hex())
 

@@ -1,4 +1,4 @@
-"""The private directory with the keys of a cluster, and the list of the cards that were made with them."""
+"""Manages the private directory that stores a cluster's keys and the inventory of provisioned cards."""
 
 from __future__ import annotations
 
@@ -21,21 +21,21 @@ from shoal_host.cards.sudo import give_to_caller
 
 
 class MadeCard(msgspec.Struct, frozen=True):
-    """How a board was provisioned. This cannot be read from its card after the first boot."""
+    """The inventory's record of how a card was provisioned. After the first boot, the card no longer reveals this."""
 
     https: bool
     join_token_sha256: str
 
 
 class Inventory(msgspec.Struct, frozen=True):
-    """`cards.json`. The `founders` are the boards that form the cluster when they first start."""
+    """The content of `cards.json`. `founders` names the boards that bootstrap the cluster when they first start."""
 
     founders: tuple[str, ...] = ()
     cards: dict[str, MadeCard] = {}
 
 
 class ClusterKeys:
-    """Creates each key when it is first needed. Methods raise ConfigError, OSError and ValueError."""
+    """The keys of a cluster, each created on first use. Methods may raise ConfigError, OSError and ValueError."""
 
     def __init__(self, directory: Path, cluster_id: str | None) -> None:
         self.directory = directory
@@ -53,20 +53,20 @@ class ClusterKeys:
         self.cluster_id = found or cluster_id or "shoal"
 
     def create_directory(self) -> None:
-        """Create the directory, if necessary. Files that are written into it get its owner."""
+        """Create the key directory if it is missing. Files written there later get the same owner as the directory."""
         missing = [path for path in (self.directory, *self.directory.parents) if not path.exists()]
         make_directories(self.directory)
         for path in missing:
             give_to_caller(path)
 
     def inventory(self) -> Inventory:
-        """The cards that were made so far."""
+        """Return the inventory of the cards that have been provisioned so far."""
         file = self._inventory_file
         with as_config_error(str(file)):
             return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
 
     def remember(self, change: Inventory, *, forget_others: bool) -> None:
-        """Add cards to the inventory."""
+        """Save the founders and cards of `change` in the inventory. With `forget_others`, drop all earlier cards."""
         with locked(self.directory):
             cards = ({} if forget_others else self.inventory().cards) | change.cards
             write_durably(self._inventory_file, msgspec.json.encode(Inventory(change.founders, cards)))
@@ -103,7 +103,7 @@ class ClusterKeys:
         return _read_or_create(self.secret_file, secrets.token_hex(24))
 
     def admin_token(self) -> Token:
-        """The hash of the first access token."""
+        """Return the hashed record of the cluster's initial admin token, creating the token file if necessary."""
         text = _read_or_create(self.token_file, make_token("admin")[0])
         with as_config_error(str(self.token_file)):
             secret = bytes.fromhex(text.rpartition("_")[2])

@@ -1,4 +1,4 @@
-"""Checks an image, and selects the parts of it that a card needs."""
+"""Validates an image, and selects the sectors that must be written to a card."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from shoal_host.image.card_image import read_extent, read_manifest
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
 Pieces = dict[int, bytes]
-"""Whole sectors, by their offset on the card."""
+"""Maps a byte offset on the card to the data to write there. The data is a whole number of sectors."""
 
 _FIRST_SECTORS: Final = struct.Struct("<446x" + "8xI4x" * 4 + "2x")
 
 
 def image_pieces(layout: Layout, image: Path) -> Pieces:
-    """The sectors that must be written, regardless of the card's previous content. Raises Failure, OSError."""
+    """Return the sectors that turn any card, new or used, into a copy of `image`. Raises Failure, OSError."""
     manifest, card = read_manifest(layout, image), CardFile(image)
     if has_booted(layout, card):
         raise Failure(
@@ -27,7 +27,7 @@ def image_pieces(layout: Layout, image: Path) -> Pieces:
             "`shoal image build`, and move events with `shoal backup`",
             USAGE,
         )
-    # Zeros hide the file systems that a used card has in slot B and in the data partition.
+    # Zero the start of each partition, to hide a used card's old file systems in slot B and the data partition.
     pieces = {partition.offset: bytes(MIB) for partition in layout.partitions.values()}
     pieces |= {block.offset: card.read(block.offset, block.size) for block in layout.blocks.values()}
     if decode_environment(pieces[layout.blocks["environment"].offset]) is None:
@@ -38,12 +38,15 @@ def image_pieces(layout: Layout, image: Path) -> Pieces:
 
 
 def has_booted(layout: Layout, card: Card) -> bool:
-    """Whether a board has formatted the data partition."""
+    """Return whether a board has booted from the card and formatted its data partition."""
     return not card.read(layout.blocks["first-boot"].offset, SECTOR).startswith(FIRST_BOOT)
 
 
 def partition_tables(layout: Layout, card: Card, name: Path) -> Pieces:
-    """The MBR and the table of each logical partition. Raises Failure unless they match the layout, and OSError."""
+    """Read the MBR and the table of each logical partition.
+
+    Raises Failure if the tables do not match `layout`, and OSError if they cannot be read.
+    """
     tables: Pieces = {}
     damaged = Failure(
         f"the partition table of {name} is missing or damaged: build or flash it again", DAMAGED

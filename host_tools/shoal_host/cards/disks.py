@@ -1,4 +1,4 @@
-"""Reads /sys and /proc below `root` to determine which disks may be overwritten. All functions raise OSError."""
+"""Determines which disks may be overwritten, from /sys and /proc below `root`. Any function may raise OSError."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ _SYSTEM: Final = {"/", "/boot", "/boot/efi", "/boot/firmware", "/home", "/usr", 
 
 
 class Disk(NamedTuple):
-    """A block device. `refusal` says why it must not be written, and `doubt` why it may not be a card."""
+    """A block device.
+
+    `refusal`, if set, says why the device must not be written. `doubt`, if set, says why it might not be an SD card.
+    """
 
     device: str
     model: str
@@ -34,7 +37,7 @@ def writable_disks(root: Path) -> list[Disk]:
 
 
 def find_disk(root: Path, number: int) -> Disk:
-    """The disk with a device number, which is the same under all its names."""
+    """Return the disk with the device number `number`. Unlike a path, the number identifies a disk uniquely."""
     return _describe(
         root, (root / f"sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve(strict=True)
     )
@@ -52,7 +55,7 @@ def _describe(root: Path, entry: Path) -> Disk:
     elif size > _LARGE_BYTES:
         doubt = "is larger than most cards"
     model = " ".join(filter(None, (_text(entry / "device" / name) for name in ("vendor", "model", "name"))))
-    # A USB reader has its serial number several levels above the disk.
+    # For a USB card reader, the serial number is several directories above the disk in /sys.
     places = [entry, entry / "device", *(each for each in entry.parents if each.is_relative_to(root / "sys"))]
     serial = next(filter(None, (_text(place / "serial") for place in places)), "unknown")
     refusal = _unsuitable(entry, size) or _in_use(root, entry)
@@ -81,7 +84,8 @@ def _in_use(root: Path, entry: Path) -> str | None:
         for line in os.fsdecode((root / "proc/self/mountinfo").read_bytes()).split("\n")
         if line
     ]
-    # Btrfs reports a device number of its own, and a root file system may be called /dev/root.
+    # Match mounts by device number or by name, because either can mislead: Btrfs reports its own device number, and the
+    # root file system may be named /dev/root.
     places = [fields[4] for fields in mounts if fields[2] in numbers or fields[-2] in names]
     if _SYSTEM.intersection(places):
         return "holds the system of this computer: `shoal flash` lists what can be written"
@@ -97,5 +101,5 @@ def _in_use(root: Path, entry: Path) -> str | None:
 
 
 def _text(file: Path) -> str:
-    """The content of a file, or "" if it is missing. The attributes in /sys depend on the driver."""
+    """Return a file's text, or "" if the file is missing. Which files exist in /sys depends on the driver."""
     return os.fsdecode(file.read_bytes()).strip() if file.is_file() else ""

@@ -1,4 +1,4 @@
-"""Makes certificates for HTTPS. They use ECDSA P-256, because browsers refuse the Ed25519 keys of a cluster."""
+"""Issues HTTPS certificates. They use ECDSA P-256, because browsers refuse Ed25519, which peer certificates use."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from shoal.security.certificates import Authority, general_name, issuer_key, key
 
 
 def make_https_ca(cluster_id: str) -> Authority:
-    """A new authority."""
+    """Create a self-signed certificate authority for a cluster's HTTPS certificates."""
     key, name = ec.generate_private_key(ec.SECP256R1()), _name(f"shoal HTTPS {cluster_id}"[:64])
     return Authority(*_pem(_builder(name, name, key, is_ca=True).sign(key, SHA256()), key))
 
 
 def issue_https(authority: Authority, node_id: str, hosts: Iterable[str]) -> tuple[bytes, bytes]:
-    """The certificate and the key of a server, as PEM. Raises ValueError."""
+    """Issue a server certificate for `hosts`, and return the certificate and its key as PEM. Raises ValueError."""
     issuer, signer = (
         x509.load_pem_x509_certificate(authority.certificate),
         load_pem_private_key(authority.key, None),
@@ -46,7 +46,7 @@ def issue_https(authority: Authority, node_id: str, hosts: Iterable[str]) -> tup
 def _builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, *, is_ca: bool
 ) -> x509.CertificateBuilder:
-    """Certificates are valid at all times, because a client on a board may not know the date."""
+    """Return a builder for a certificate that is always valid, because a client on a board may not know the date."""
     return (
         x509.CertificateBuilder(issuer, subject, key.public_key(), x509.random_serial_number())
         .not_valid_before(datetime(1970, 1, 1, tzinfo=UTC))

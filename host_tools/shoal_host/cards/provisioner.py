@@ -26,7 +26,7 @@ from shoal_host.image.sources import card_layout
 
 
 class BoardRecords(NamedTuple):
-    """The two records of a card, and how clients reach its board."""
+    """A card's provisioning record and credentials record, and the URL and CA file for connecting to its board."""
 
     provisioning: Provisioning
     credentials: Credentials
@@ -34,14 +34,17 @@ class BoardRecords(NamedTuple):
     ca_file: Path | None
 
     def pieces(self) -> Pieces:
-        """The blocks, with the credentials first: a card that has settings is assumed to have its keys."""
+        """Encode both records, and map the offset of each record's block on the card to its bytes.
+
+        The credentials come first, because a card that has a provisioning record is assumed to have its keys too.
+        """
         blocks = card_layout().blocks
         records = ((blocks["credentials"], self.credentials), (blocks["provisioning"], self.provisioning))
         return {block.offset: encode_record(record, block) for block, record in records}
 
 
 class Provisioner:
-    """Makes the records for the cards of one command. Methods raise ConfigError and OSError."""
+    """Builds the records for all cards that one command writes. Methods may raise ConfigError and OSError."""
 
     def __init__(self, file: SettingsFile, base: Path, keys_dir: Path) -> None:
         self.keys = ClusterKeys(keys_dir, file.cluster)
@@ -52,7 +55,11 @@ class Provisioner:
         self._starts_over = False
 
     def select(self, node_ids: Sequence[str], count: int) -> list[BoardTable]:
-        """The boards with these names, or else the `count` boards that the file describes."""
+        """Return the settings of the `count` boards to provision.
+
+        The boards are named by `node_ids` if given, and otherwise by the provisioning file. If neither names a board,
+        names are generated from the cluster id.
+        """
         listed = {board.node_id: board for board in self._file.board}
         names = list(node_ids or listed) or [
             f"{self.keys.cluster_id}-{number + 1}" for number in range(count)
@@ -70,7 +77,10 @@ class Provisioner:
         return [listed.get(name, BoardTable(name)) for name in names]
 
     def new_cards(self, boards: Sequence[BoardTable]) -> list[BoardRecords]:
-        """The records for empty cards. They form a new cluster only if no earlier card is left."""
+        """Return the records for blank cards.
+
+        The boards bootstrap a new cluster only if they replace every board in the inventory.
+        """
         if {board.node_id for board in boards} >= {*self._founders, *self._made}:
             everybody = self._file.board or boards
             joins = len(everybody) == 1 and "seeds" in given_store_settings(self._file, boards[0])
@@ -87,7 +97,10 @@ class Provisioner:
     def same_card(
         self, board: BoardTable, previous: Provisioning | None, pending: Credentials
     ) -> BoardRecords:
-        """New settings for a card that keeps its identity. `pending` has the credentials not yet imported."""
+        """Return new records for an already provisioned card, which keeps its identity.
+
+        `pending` contains the credentials on the card that the board has not imported yet.
+        """
         made, before = self._made.get(board.node_id), previous.shoald if previous else {}
         if made is None or before.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id:
             raise ConfigError(
@@ -119,7 +132,10 @@ class Provisioner:
         self._starts_over = False
 
     def _checked(self, board: BoardTable, bootstrap_expect: object) -> BoardRecords:
-        """The records with only the files that were given. It creates nothing, so a mistake leaves no trace."""
+        """Validate a board's settings, and return records that contain only the key files that the user supplied.
+
+        No key or file is created, so invalid settings leave nothing behind.
+        """
         if board.https_dir and not self._file.https:
             raise ConfigError("https_dir", "remove either this line or https = false")
         system = system_settings(self._file, board, self._base)
@@ -144,9 +160,10 @@ class Provisioner:
         address = join_address(
             (*_hosts(board), board.node_id)[0], int(str(settings["listen"]).rpartition(":")[2])
         )
-        if self._file.https:  # clients would otherwise learn an address from DHCP, which no certificate has
+        # Otherwise the node would advertise its DHCP address, which no certificate names.
+        if self._file.https:
             shoald.setdefault("advertise", address)
-        with as_config_error(board.node_id):  # decoded as the board will decode it
+        with as_config_error(board.node_id):  # validate the record by decoding it as the board will
             record = msgspec.json.decode(
                 msgspec.json.encode(replace(system, shoald=shoald)), type=Provisioning
             )
@@ -159,9 +176,9 @@ class Provisioner:
         return BoardRecords(record, Credentials(files), url, ca_file if self._file.https else None)
 
     def _has_secret(self, board: BoardTable) -> bool:
-        """Whether the board gets a discovery secret.
+        """Return whether the board's card should contain a discovery secret.
 
-        A new secret is useless if the cluster's keys were made elsewhere.
+        If the cluster's keys were created elsewhere, a newly generated secret would not match the cluster's secret.
         """
         return self.keys.secret_file.exists() or not (
             board.join_token_file or (board.tls_dir and self._file.seeds)
@@ -175,7 +192,8 @@ class Provisioner:
                 files |= self.keys.identity(board.node_id)
             if self._has_secret(board):
                 files["discovery-secret"] = self.keys.discovery_secret()
-            # A board that joins gets the cluster's tokens. The local admin token may have been revoked there.
+            # Only founders get the admin token. A board that joins later receives its tokens from the cluster, which
+            # may have revoked the admin token in the meantime.
             tokens = (self.keys.admin_token(),) if records.provisioning.shoald["bootstrap_expect"] else ()
             records = records._replace(credentials=Credentials(files, tokens))
             records.pieces()

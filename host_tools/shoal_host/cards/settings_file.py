@@ -1,4 +1,4 @@
-"""The provisioning file: its keys and their types. All functions raise ConfigError."""
+"""Defines and parses the TOML provisioning file. Any function may raise ConfigError."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _FILE_BYTES_MAX: Final = 64 * 1024
 
 
 class WifiTable(msgspec.Struct, frozen=True):
-    """`[wifi]`. An open network has an empty password, so that a forgotten one is noticed."""
+    """The `[wifi]` table. `password` is required, so that an omission is noticed. For an open network it is ""."""
 
     ssid: str
     password: str
@@ -39,7 +39,7 @@ class BoardTable(msgspec.Struct, frozen=True):
 
 
 class SettingsFile(msgspec.Struct, frozen=True):
-    """The whole file. docs/firmware.md explains the keys."""
+    """The content of a provisioning file. docs/firmware.md explains the keys."""
 
     cluster: str | None = None
     seeds: tuple[str, ...] = ()
@@ -65,7 +65,7 @@ _KEYS: Final[dict[str, tuple[str, ...]]] = {
 
 
 def read_settings(file: Path) -> SettingsFile:
-    """The content of a provisioning file."""
+    """Read and validate a provisioning file."""
     try:
         table = parse_toml(read_small_file(file))
     except ConfigError as error:
@@ -99,7 +99,7 @@ def read_small_file(file: Path) -> str:
 
 @contextmanager
 def as_config_error(key: str) -> Iterator[None]:
-    """Report a ValueError or OSError as a mistake in `key`."""
+    """Convert a ValueError or OSError in the `with` block into a ConfigError for the setting `key`."""
     try:
         yield
     except (ValueError, OSError, msgspec.ValidationError) as error:
@@ -111,7 +111,7 @@ def as_config_error(key: str) -> Iterator[None]:
 
 
 def suggestion(word: str, known: Iterable[str], otherwise: str) -> str:
-    """A question that names the most similar known word, if there is one."""
+    """Return "did you mean ...?" with the known word closest to `word`, or `otherwise` if none is close."""
     close = difflib.get_close_matches(word[:80], list(known), n=1)
     return f"did you mean {close[0]}?" if close else otherwise
 

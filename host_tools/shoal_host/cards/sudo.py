@@ -1,4 +1,4 @@
-"""Uses the ownership and home directory of the user who called `sudo`. Writing a card usually needs sudo."""
+"""Helpers that act for the user who ran `sudo` instead of for root. Writing a card usually needs sudo."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from shoal.system.ownership import if_supported
 
 
 def give_to_caller(path: Path) -> None:
-    """Under sudo, make the caller the owner of a new file or directory. Raises OSError."""
+    """Under sudo, make the user who ran sudo the owner of `path`. Raises OSError."""
     user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
     if os.geteuid() == 0 and user.isdecimal() and group.isdecimal():
         with if_supported():
@@ -17,7 +17,7 @@ def give_to_caller(path: Path) -> None:
 
 
 def expand_home(name: str) -> Path:
-    """A path in which `~/` stands for the caller's home directory, and not for root's."""
+    """Expand a leading `~/` to the user's home directory. Under sudo, that user is the one who ran sudo."""
     if not name.startswith("~/"):
         return Path(name)
     user = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""

@@ -18,7 +18,7 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 
 class OpenTarget:
-    """A `Target` on a file descriptor. Its buffers are memory maps, because O_DIRECT needs them aligned."""
+    """Implements `Target` on a file descriptor. Buffers come from mmap, because O_DIRECT needs aligned memory."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
@@ -38,11 +38,15 @@ class OpenTarget:
 
     def sync(self) -> None:
         os.fsync(self._descriptor)
-        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)  # files are not opened with O_DIRECT
+        # Image files lack O_DIRECT, so drop the cache.
+        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def examine(path: Path, root: Path = Path("/")) -> Disk | None:
-    """The disk at `path`, or None for an image file. Raises Failure if it must not be written, and OSError."""
+    """Return the disk at `path`, or None if `path` is an image file.
+
+    Raises Failure if `path` must not be written. May also raise OSError.
+    """
     if path.is_block_device():
         disk = find_disk(root, path.stat().st_rdev)
         if disk.refusal is not None:
@@ -59,7 +63,10 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
 
 @contextmanager
 def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -> Iterator[OpenTarget]:
-    """Open the examined target exclusively. With `new_size`, a file is created or emptied. Raises Failure, OSError."""
+    """Open `path` exclusively, after checking that `examine` still returns `disk` for it.
+
+    With `new_size`, an image file is created or emptied, and given that size. Raises Failure, OSError.
+    """
     if examine(path) != disk:
         raise Failure(f"{path} is no longer the same disk, and was not written: run the command again", USAGE)
     is_new = not path.exists()

@@ -1,4 +1,4 @@
-"""Writes a card in such an order that it has a partition table only when it is complete."""
+"""Writes and verifies a card. The MBR is written last, so that an incomplete card has no partition table."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ class Target(Protocol):
     """A device or file that is read and written in whole sectors. Calls block, and raise OSError."""
 
     def size(self) -> int:
-        """The size in bytes that it claims to have."""
+        """Return the size in bytes that the device reports. A counterfeit card stores less."""
 
     def read(self, offset: int, size: int) -> bytes:
-        """The bytes at `offset`; fewer than `size` at the end."""
+        """Read `size` bytes at `offset`. The result is shorter if the device ends first."""
 
     def write(self, offset: int, content: bytes) -> None:
-        """Write. Until `sync`, writes may be lost or reordered."""
+        """Write `content` at `offset`. Until `sync` is called, writes may be lost or reordered."""
 
     def sync(self) -> None:
-        """Make all writes durable, and have later reads come from the medium."""
+        """Make all writes durable, and ensure that later reads come from the medium and not from a cache."""
 
 
 def check_size(size: int, image_size: int) -> None:
@@ -39,9 +39,10 @@ def check_size(size: int, image_size: int) -> None:
 
 
 def write_card(target: Target, pieces: Pieces, nonce: bytes, advance: Callable[[int], None]) -> None:
-    """Replace what is on a card. Raises Failure.
+    """Overwrite a card with `pieces`, and verify the result. Raises Failure.
 
-    `nonce` is a few random bytes. `advance` counts each byte of `pieces` twice: when written and when verified.
+    `nonce` is a few random bytes for the capacity check. `advance` is called with a byte count after each chunk is
+    written, and again after the chunk is verified.
     """
     try:
         size = target.size()
@@ -57,7 +58,7 @@ def write_card(target: Target, pieces: Pieces, nonce: bytes, advance: Callable[[
 
 
 def write_verified(target: Target, pieces: Pieces, advance: Callable[[int], None] = lambda _: None) -> None:
-    """Write all pieces, sync, and then compare them all. Raises Failure."""
+    """Write all pieces, sync, and then read the pieces back to verify them. Raises Failure."""
     chunks = [
         (offset + start, memoryview(content)[start : start + ERASE_BLOCK])
         for offset, content in sorted(pieces.items())
@@ -81,7 +82,10 @@ def write_verified(target: Target, pieces: Pieces, advance: Callable[[int], None
 
 
 def _check_capacity(target: Target, size: int, nonce: bytes) -> None:
-    """A counterfeit card drops writes beyond its real size, or wraps them around so that two probes collide."""
+    """Detect a counterfeit card by writing probe sectors across its reported size and reading them back.
+
+    Such a card either drops writes beyond its real size, or wraps them around so that one probe overwrites another.
+    """
     stride = 1 << (size // _EVEN_PROBES).bit_length()
     powers = (1 << bit for bit in range(MIB.bit_length(), (size - 1).bit_length()))
     offsets = sorted({*range(0, size, stride), *powers, size - SECTOR})

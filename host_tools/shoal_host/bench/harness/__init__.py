@@ -1,4 +1,5 @@
-"""What the scenarios of the benchmark share.
+"""Tools that the benchmark's scenarios share.
 
-This covers sizes, child processes, load generators, probes of the disk, and result rows. No scenario is defined here.
+The tools are workload sizes, child processes, load generators, disk probes and result rows. No scenario is defined
+here.
 """

@@ -18,7 +18,7 @@ PHASES: Final = 3
 
 
 class Sizes(msgspec.Struct, frozen=True):
-    """The sizes and durations of the measurements. `FULL` and `QUICK` run the same code."""
+    """The sizes and durations of the measurements. A full and a quick run differ only in these values."""
 
     phase_s: float
     probe_s: float
@@ -95,7 +95,7 @@ QUICK: Final = Sizes(
 
 
 class Large(msgspec.Struct, frozen=True):
-    """The large store, built by appending to a running `shoald`, and the memory use of that process."""
+    """The large store that several scenarios share, and the memory use of the `shoald` process that built it."""
 
     data_dir: Path
     events: int
@@ -106,7 +106,7 @@ class Large(msgspec.Struct, frozen=True):
 
 
 class Bench:
-    """One run of the benchmark. `large` builds the store that several scenarios share, on first use."""
+    """The context of one benchmark run. The method `large` builds the shared large store on first use."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class Bench:
         shutil.rmtree(path)
 
     async def run_job(self, kind: type[T], job: Callable[..., Any], *arguments: Any) -> T:
-        """Run a job in a new process, passing it a temporary directory before `arguments`. Raises JobFailed."""
+        """Call `job(directory, *arguments)` in a new process, where `directory` is temporary. Raises JobFailed."""
         directory = self.fresh(job.__name__)
         try:
             return await call(kind, job, str(directory), *arguments)
@@ -141,11 +141,11 @@ class Bench:
             self.done_with(directory)
 
     async def run_phases(self, kind: type[T], job: Callable[..., Any], *arguments: Any) -> list[T]:
-        """Run a job once for each phase."""
+        """Run a job `PHASES` times, and return the result of each run."""
         return [await self.run_job(kind, job, *arguments) for _ in range(PHASES)]
 
     async def large(self) -> Large:
-        """The large store, which has been closed cleanly."""
+        """Return the shared large store, building it on the first call. The store has been closed cleanly."""
         if self._large is None:
             self.log(f"building a store of {self.sizes.large_events:,} events")
             self._large = await self._build_large(self)

@@ -1,6 +1,6 @@
-"""A lightweight HTTP load generator with any number of keep-alive connections and one request in flight on each.
+"""A lightweight HTTP load generator that keeps one request in flight on each of its keep-alive connections.
 
-It runs in its own process, so that it shares no interpreter lock with the server it measures.
+The generator runs in its own process, so that it does not share the GIL with the server under test.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _CREATED: Final = b"HTTP/1.1 201"
 WARM_UP_S: Final = 0.3
 
 Append = Callable[[], Awaitable[object]]
-"""Appends the next event of one writer's stream, and returns when the event is durable on a majority."""
+"""A function that appends one event to a writer's stream, and returns when the event is durable on a majority."""
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -38,7 +38,7 @@ class Load(msgspec.Struct, frozen=True):
 
 
 class Connection(asyncio.Protocol):
-    """Sends each request after the previous response, until `next_request` returns None."""
+    """An HTTP connection that sends one request at a time, until `next_request` returns None."""
 
     def __init__(self, next_request: Callable[[], bytes | None]) -> None:
         self._next_request = next_request
@@ -157,8 +157,8 @@ async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]])
 async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
     """Job: append `events` events in batches of 1,000 over 4 connections, and return the elapsed seconds.
 
-    The first `long_events` go to one stream, and the rest to 100 streams. `rare` events of the rare type are spread
-    evenly among them.
+    The first `long_events` events go to `long_stream`, and the rest go to 100 other streams. A total of `rare` events,
+    evenly spaced, have the type `RARE_TYPE`.
     """
     blocks = iter(range(0, events, 1_000))
     every = events // rare

@@ -1,4 +1,4 @@
-"""Measures the baseline of the disk and machine: fdatasync speed, device counters, names and versions."""
+"""Measures the disk's fdatasync speed and bytes written, and describes the machine's hardware and software."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Disk(msgspec.Struct, frozen=True):
 
 
 def probe_disk(directory: Path, seconds: float) -> Disk:
-    """Append small records to a preallocated file, each with its own fdatasync."""
+    """Measure the disk by appending small records to a preallocated file, with an fdatasync after each record."""
     path = directory / "probe"
     descriptor = os.open(path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
     took: list[float] = []
@@ -51,7 +51,7 @@ def probe_disk(directory: Path, seconds: float) -> Disk:
 
 
 def mean_disk(before: Disk, after: Disk) -> Disk:
-    """Estimate the disk's speed between two probes as their mean."""
+    """Return the mean of two probes, as an estimate of the disk's speed in the time between them."""
     return Disk((before.rate + after.rate) / 2, (before.p50_s + after.p50_s) / 2)
 
 
@@ -59,7 +59,10 @@ def mean_disk(before: Disk, after: Disk) -> Disk:
 
 
 class Device:
-    """The block device that holds a directory. `written` returns None if the kernel has no counters for it."""
+    """The block device on which a directory is stored.
+
+    `written` returns None if the kernel has no counters for the device.
+    """
 
     def __init__(self, directory: Path) -> None:
         number = directory.stat().st_dev
@@ -67,14 +70,18 @@ class Device:
         self.name = self._stat.parent.resolve().name if self._stat.exists() else None
 
     def written(self) -> int | None:
-        """The bytes that all processes wrote since boot. The kernel counts 512-byte sectors (block/stat.rst)."""
+        """Return the bytes written to the device since boot. The kernel counts 512-byte sectors (block/stat.rst)."""
         if self.name is None:
             return None
         return int(self._stat.read_text(encoding="ascii").split()[6]) * 512
 
     @contextmanager
     def counting(self, quiet_s: float) -> Iterator[Counted]:
-        """Count the bytes written during the block. Background writes are estimated by watching for `quiet_s` first."""
+        """Count the bytes that are written to the device during the `with` block.
+
+        The device is first observed for `quiet_s`, to estimate the rate of background writes, which are then
+        subtracted.
+        """
         counted = Counted()
         os.sync()
         began, before = time.monotonic(), self.written()
@@ -89,13 +96,16 @@ class Device:
 
 
 class Counted:
-    """The bytes a device wrote, minus estimated background writes. Both values are None without counters."""
+    """The bytes written to a device, minus the estimated background writes.
+
+    Both attributes are None if the kernel has no counters for the device.
+    """
 
     written: float | None = None
     others_per_s: float | None = None
 
     def details(self, events: int) -> dict[str, Any]:
-        """The per-event figures for a row's details."""
+        """Return the bytes written per event and the background write rate, for `Row.details`."""
         if self.written is None or self.others_per_s is None:
             return {"device": "no counters"}
         return {
@@ -109,7 +119,7 @@ class Counted:
 
 
 def machine(directory: Path) -> dict[str, Any]:
-    """Describe the machine. `busy_percent` is the share of all cores that other processes used just before."""
+    """Describe the machine. `busy_percent` is the CPU load from other processes, sampled during this call."""
     import apsw
     import psutil
 
@@ -128,7 +138,7 @@ def machine(directory: Path) -> dict[str, Any]:
 
 
 def _cpu() -> str:
-    """The CPU model. ARM boards use another field for it, or omit it."""
+    """Return the CPU model. On ARM boards, /proc/cpuinfo gives the model in another field or not at all."""
     text = Path("/proc/cpuinfo").read_text(encoding="utf-8", errors="replace")
     fields = {
         key.strip(): value.strip() for key, _, value in (line.partition(":") for line in text.splitlines())

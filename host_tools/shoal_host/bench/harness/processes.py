@@ -1,4 +1,7 @@
-"""Runs and cleans up a benchmark's processes: jobs that return a result, and servers that last for a block."""
+"""Starts and stops the benchmark's child processes.
+
+A job is a process that calls one function and returns its result. A server runs for the duration of a `with` block.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ _LAST_BYTES: Final = 4_000
 
 
 class JobFailed(Exception):
-    """A benchmark process failed. The message names it and includes its last output."""
+    """A benchmark process failed. The message names the process and includes its last line of output."""
 
 
 def best_loop() -> Loop:
@@ -36,7 +39,7 @@ def best_loop() -> Loop:
 
 
 def run_on(loop: Loop, main: Coroutine[Any, Any, T]) -> T:
-    """Run `main` on a new loop of that kind."""
+    """Run `main` on a new event loop of the kind that `loop` names."""
     if loop == "asyncio":
         return asyncio.run(main)
     import uvloop
@@ -55,7 +58,7 @@ def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
 
 
 async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> T:
-    """The result of `function(*arguments)` run in a fresh process. Raises JobFailed.
+    """Run `function(*arguments)` in a new process, and return the result decoded as `kind`. Raises JobFailed.
 
     The function must be defined at module level, and its arguments and result must be JSON-serialisable.
     """

@@ -24,7 +24,7 @@ class Spread(msgspec.Struct, frozen=True):
 
 
 class Target(msgspec.Struct, frozen=True):
-    """A figure that must be reached, and what was measured for it."""
+    """A performance target: the limit, the measured value, and whether the value meets the limit."""
 
     text: str
     measured: float
@@ -51,7 +51,10 @@ class Ratio(msgspec.Struct, frozen=True):
 
 
 class Row(msgspec.Struct, frozen=True):
-    """One row of the table. A row without targets is only for comparison, and one with `problem` has no measurement."""
+    """One row of the benchmark's report.
+
+    A row without `targets` is shown only for comparison. If `problem` is set, it says why nothing was measured.
+    """
 
     name: str
     what: str
@@ -77,7 +80,7 @@ def percentile(values: list[float], percent: float) -> float:
 
 
 def latency_details(phases: Sequence[Any]) -> dict[str, Spread]:
-    """The latency entries of a row's details, from phase results that have `p50_s` and `p99_s`."""
+    """Return the p50 and p99 latencies for `Row.details`. Each phase must have the attributes `p50_s` and `p99_s`."""
     return {
         "p50_ms": Spread.of(phase.p50_s * 1000 for phase in phases),
         "p99_ms": Spread.of(phase.p99_s * 1000 for phase in phases),

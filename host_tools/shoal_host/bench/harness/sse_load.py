@@ -1,6 +1,6 @@
-"""Lightweight clients for live delivery: a producer with a fixed rate, and a reader that counts and acks.
+"""Lightweight clients that measure live delivery: a fixed-rate producer, and a reader that counts and acks.
 
-Each runs in its own process, so that it shares no interpreter lock with the server it measures.
+Each client runs in its own process, so that it does not share the GIL with the server under test.
 """
 
 from __future__ import annotations
@@ -70,7 +70,10 @@ class Wire:
 
 
 async def subscribe(port: int, name: str, pattern: str) -> None:
-    """Create a subscription by stream pattern. It allows thousands of events in flight, because acks take time."""
+    """Create a subscription to the streams that match `pattern`.
+
+    The subscription allows thousands of events in flight, so that delivery does not wait for acks.
+    """
     wire = await Wire.open(port)
     wanted = {"type": "event_pattern", "selector": pattern, "start_from": "end", "max_in_flight": _IN_FLIGHT}
     await wire.send(request("PUT", f"/v1/subscriptions/{name}", _encode(wanted)))
@@ -84,7 +87,7 @@ async def subscribe(port: int, name: str, pattern: str) -> None:
 async def produce(
     port: int, subscription: str, seconds: float, rate: int, batch: int, connections: int
 ) -> Produced:
-    """Job: wait until the subscription has its consumer, then append batches at up to `rate` events a second."""
+    """Job: wait until the reader has connected to the subscription, then append up to `rate` events a second."""
     await _wait_for_consumer(port, subscription)
     began, cpu = time.perf_counter(), time.process_time()
     counts = await asyncio.gather(
@@ -107,7 +110,7 @@ async def _wait_for_consumer(port: int, subscription: str) -> None:
 
 
 async def _append(port: int, stream_id: str, seconds: float, rate: float, batch: int) -> int:
-    """Append on schedule, and catch up at full speed after falling behind."""
+    """Append `rate` events a second, and return the number appended. After a delay, catch up at full speed."""
     wire = await Wire.open(port)
     began, appended = time.perf_counter(), 0
     while (now := time.perf_counter()) - began < seconds:
@@ -127,7 +130,10 @@ async def _append(port: int, stream_id: str, seconds: float, rate: float, batch:
 
 @on_best_loop
 async def read(port: int, subscription: str, seconds: float, ack_every: int) -> Arrived:
-    """Job: count pushed events for `seconds` after the first one, and ack by position on another connection."""
+    """Job: count the events that the server pushes, for `seconds` after the first event arrives.
+
+    The events are acked by position, on a second connection.
+    """
     wire = await Wire.open(port)
     path = f"/v1/subscriptions/{subscription}"
     _, pushed = await asyncio.get_running_loop().create_connection(Pushed, "127.0.0.1", port)
@@ -150,7 +156,10 @@ async def read(port: int, subscription: str, seconds: float, ack_every: int) -> 
 
 
 class Pushed(asyncio.Protocol):
-    """Counts the events in a response with minimal parsing. `position` is that of the last complete event."""
+    """Counts the server-sent events in a response, with minimal parsing.
+
+    `position` is the position of the last event that has arrived completely.
+    """
 
     def __init__(self) -> None:
         self.events = 0
@@ -174,7 +183,10 @@ class Pushed(asyncio.Protocol):
         self._transport.close()
 
     async def reached(self, events: int, seconds: float) -> bool:
-        """Whether `events` events have arrived within `seconds`. Raises the error that closed the connection."""
+        """Wait up to `seconds` until a total of `events` events have arrived, and return whether they did.
+
+        If the connection is lost, raises the error that closed it.
+        """
         if self._lost is not None:
             raise self._lost
         if self.events >= events:
@@ -198,7 +210,7 @@ class Pushed(asyncio.Protocol):
         if end < 2:
             self._rest = data
             return
-        # Keep one newline in the remainder, because the patterns begin with a newline.
+        # Keep one newline in the remainder, because `_EVENT`, `_ID` and `_END` begin with a newline.
         whole, self._rest = data[:end], data[end - 1 :]
         if _END in whole:
             self._fail(RuntimeError(f"the server ended the stream: {whole[-300:]!r}"))
@@ -211,7 +223,7 @@ class Pushed(asyncio.Protocol):
             self._reached.set_result(None)
 
     def _begin(self, data: bytes) -> bytes:
-        """The data that follows the response headers."""
+        """Check the response's status and strip its headers. Return `data` unchanged if the headers are incomplete."""
         head_end = data.find(_HEAD_END)
         if head_end < 0:
             return data
@@ -221,7 +233,7 @@ class Pushed(asyncio.Protocol):
         return data[head_end + len(_HEAD_END) - 1 :]
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Handle a lost connection, which is never the normal end of a push."""
+        """Report the lost connection as an error, because the server should never end the event stream."""
         self._fail(exc or ConnectionError("the server closed the connection"))
 
     def _fail(self, error: Exception) -> None:

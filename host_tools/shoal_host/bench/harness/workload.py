@@ -20,7 +20,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def payload(number: int) -> dict[str, Any]:
-    """A reading: about 200 bytes as JSON."""
+    """Return a sample sensor reading, which is about 200 bytes long as JSON."""
     return {
         "sensor": "board-7/temperature-3",
         "sequence": 1_000_000 + number,
@@ -32,7 +32,7 @@ def payload(number: int) -> dict[str, Any]:
 
 
 def payload_json(number: int) -> bytes:
-    """An encoded reading, for stores that take bytes."""
+    """Return a sample sensor reading as encoded JSON, for stores that take bytes."""
     return _encode(payload(number))
 
 

@@ -92,7 +92,10 @@ def _subscriptions(mode: Mode) -> int:
 
 
 async def _ack(node: Node, mode: Mode, seconds: float) -> tuple[list[float], float]:
-    """Measure each call's latency, and the journal's growth until everything is stored."""
+    """Ack events in the given mode, and return the latency of each call and the bytes added to the journal.
+
+    Lazy acks are flushed before the bytes are counted.
+    """
     store = node.store("main")
     names = [f"acks-{mode}-{number}" for number in range(_subscriptions(mode))]
     for name in names:
@@ -106,7 +109,7 @@ async def _ack(node: Node, mode: Mode, seconds: float) -> tuple[list[float], flo
 
 
 async def _ack_all(store: LocalStore, names: list[str], size: int, seconds: float) -> list[float]:
-    """Measure each ack's latency. Leasing is excluded, because all consumers lease before the first ack."""
+    """Return the latency of each ack call. All consumers pull their first events before any ack is timed."""
     leased = [await _leases(store, name) for name in names]
     end = time.perf_counter() + seconds
     took: list[float] = []
@@ -131,6 +134,6 @@ async def _leases(store: LocalStore, name: str) -> list[str]:
 
 
 async def _flush_acks(store: LocalStore, name: str) -> None:
-    """Flush the acks of a lazy subscription, by making it durable and sending one more ack."""
+    """Flush a lazy subscription's pending acks: switch the subscription to durable acks, and send one more ack."""
     await store.subscriptions.update(name, ack_durability="durable")
     await store.subscriptions.ack_through(name, 0)

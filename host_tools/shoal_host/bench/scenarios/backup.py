@@ -25,7 +25,7 @@ _PIECE_BYTES: Final = 1024 * 1024
 
 
 class Saved(msgspec.Struct, frozen=True):
-    """One file that was written and synced."""
+    """The size of a file, and the time taken to write and sync it."""
 
     size: int
     seconds: float
@@ -70,7 +70,10 @@ def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Compare a backup with a file copy, and measure appends with a fast, a slow and no backup reader."""
+    """Compare a backup with a file copy, and measure how backups affect the latency of appends.
+
+    Appends are measured during a fast download, during a slow download, and without a download.
+    """
     large, directory = await bench.large(), bench.fresh("backup")
     port, sizes = free_port(), bench.sizes
     saved: list[Saved] = []
@@ -124,7 +127,7 @@ def _latency_row(name: str, took_s: list[float], alone_s: list[float]) -> Row:
 
 
 async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
-    """The p99 latency of appends while backups are read in the given way."""
+    """Return the p99 latency of appends. `name` selects a "fast" or "slow" concurrent backup, or none ("alone")."""
     appending = call(load.Load, load.run_load, [port], _CONNECTIONS, seconds, stream)
     if name == "alone":
         return (await appending).p99_s

@@ -20,7 +20,7 @@ _IDLE_LIMIT_MB: Final = 60
 
 
 async def build_large(bench: Bench) -> Large:
-    """Start shoald on an empty directory, measure its memory before and after appending, and stop it."""
+    """Build the large store through a new `shoald`, and measure that process's memory before and after appending."""
     directory, sizes = bench.fresh("large"), bench.sizes
     port = free_port()
     arguments = (sizes.large_events, sizes.rare_events, LONG_STREAM, sizes.long_stream_events)
@@ -34,7 +34,7 @@ async def build_large(bench: Bench) -> Large:
 
 
 def resident_bytes(pid: int, field: str = "VmRSS") -> int:
-    """The resident memory of a process (proc(5)). The field `VmHWM` gives its peak."""
+    """Return the resident memory of a process, in bytes (see proc(5)). Pass `field="VmHWM"` for the peak."""
     for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii", errors="replace").splitlines():
         name, _, value = line.partition(":")
         if name == field:

@@ -1,4 +1,4 @@
-"""Compares appends over HTTP with the same HTTP server returning an empty 201."""
+"""Compares appends over HTTP with a baseline: a bare aiohttp server that only returns an empty 201."""
 
 from __future__ import annotations
 

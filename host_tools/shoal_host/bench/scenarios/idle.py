@@ -29,11 +29,16 @@ _WAIT_MS: Final = 600_000
 _MB: Final = 1_000_000
 _WARM_UP_S: Final = 0.3
 _PAUSE_S: Final = 0.3
-"""Appends are not measured for this long, while what was just created is still being written to the database."""
+"""How long to append without measuring, while the new subscriptions are still being written to the database."""
 
 
 class Idle(msgspec.Struct, frozen=True):
-    """Append rates of adjacent time slices, the garbage collector's time share before and after, and added memory."""
+    """The results of the benchmark of idle subscriptions.
+
+    `alone` and `with_idle` are the append rates of the two stores, in alternating time slices. `collecting_before` and
+    `collecting` are the fractions of time spent in garbage collection before and after the subscriptions were created.
+    `more_bytes` is the memory that the subscriptions added.
+    """
 
     alone: list[float]
     with_idle: list[float]
@@ -43,7 +48,7 @@ class Idle(msgspec.Struct, frozen=True):
 
 
 async def idle(bench: Bench) -> list[Row]:
-    """Run 64 writers alternately on a store with 1,000 idle subscriptions and on one with none."""
+    """Compare the append rate of 64 writers on a store with 1,000 idle subscriptions and on a store without any."""
     found = await bench.run_job(Idle, idle_phases, bench.sizes.idle_pairs)
     alone = Spread.of(found.alone)
     ratios = [with_idle / other for with_idle, other in zip(found.with_idle, found.alone, strict=True)]
@@ -78,13 +83,13 @@ async def idle(bench: Bench) -> list[Row]:
 
 
 def _error_of_median(values: list[float]) -> float:
-    """Estimate the standard error of the median. Smaller differences are not significant."""
+    """Estimate the standard error of the median. A difference smaller than this error is not significant."""
     first, _, third = statistics.quantiles(values, n=4)
     return 1.25 * (third - first) / 1.35 / math.sqrt(len(values))
 
 
 def selections() -> list[tuple[SubscriptionType, Any]]:
-    """The selections of 1,000 subscriptions that match none of the appended events."""
+    """Return the type and selector of 1,000 subscriptions that match none of the appended events."""
     return [
         *(("stream", f"quiet-{number}") for number in range(500)),
         *(("event_type", f"quiet-type-{number}") for number in range(300)),
@@ -94,10 +99,11 @@ def selections() -> list[tuple[SubscriptionType, Any]]:
 
 
 async def idle_phases(directory: str, pairs: int) -> Idle:
-    """Job: append to a store with idle subscriptions and one without, alternating quickly for equal conditions.
+    """Job: append to two stores, one with idle subscriptions and one without.
 
-    Both stores bear the subscriptions' garbage collection cost, so the collector's time is compared with its
-    time before the subscriptions were created.
+    The job alternates quickly between the stores, so that both run under equal conditions. The stores share a process,
+    so garbage collection caused by the subscriptions slows both. That cost is measured separately, by comparing the
+    time spent in the collector before and after the subscriptions are created.
     """
     import shoal
 
@@ -152,7 +158,10 @@ async def _begin_measured(store: LocalStore) -> tuple[int, list[asyncio.Task[Any
 
 
 async def _slice_rate(store: LocalStore, prefix: str) -> float:
-    """The event rate over a fixed number of appends per writer, since a short fixed time might contain none."""
+    """Return the events per second while each writer makes `_ROUNDS` appends.
+
+    The number of appends is fixed instead of the duration, because no append might complete within a short duration.
+    """
 
     async def write(stream_id: str) -> None:
         for number in range(_ROUNDS):

@@ -1,8 +1,9 @@
-"""Runs the same durable appends on other pip-installable stores: `eventsourcing` on SQLite, and `umadb`.
+"""Runs shoal's append workloads on other pip-installable stores: `eventsourcing` on SQLite, and `umadb`.
 
-Their interfaces block, so each writer has a thread. Every append checks the stream's expected version, as in
-shoal's benchmark. `eventsourcing` gets one pooled connection, its fastest setting, since more would only wait
-for SQLite's lock. UmaDB's server, from the same wheel, runs in its own process.
+Both stores have blocking APIs, so each writer runs in its own thread. As in shoal's benchmark, every append is durable
+and checks the stream's expected version. `eventsourcing` uses a pool of one connection. That setting is the fastest,
+since more connections would only wait for SQLite's lock. UmaDB's server comes in the same wheel as its client, and runs
+in its own process.
 """
 
 from __future__ import annotations

@@ -17,11 +17,11 @@ _BATCH: Final = 100
 _CONNECTIONS: Final = 4
 _ACK_EVERY: Final = 1_000
 _MARGIN_S: Final = 0.5
-"""The producer runs this much longer than the reader counts."""
+"""The producer runs this many seconds longer than the reader's measurement."""
 
 
 async def live(bench: Bench) -> list[Row]:
-    """Append 12,000 events a second in batches of 100, and push them to a consumer that acks every 1,000."""
+    """Append 12,000 events a second in batches of 100, and push them to a consumer that acks once per 1,000 events."""
     directory, seconds = bench.fresh("push"), bench.sizes.push_s
     port = free_port()
     async with shoald(directory / "data", port):

@@ -25,7 +25,10 @@ _BLOCK: Final = 1_000
 
 
 class Reads(msgspec.Struct, frozen=True):
-    """Events per second in each phase: reading pages, also accessing `data`, and reading from SQLite directly."""
+    """The events read per second in each phase.
+
+    `plain` only reads pages, `touched` also accesses each event's `data`, and `raw` reads from SQLite directly.
+    """
 
     plain: list[float]
     touched: list[float]
@@ -90,7 +93,10 @@ async def _read_whole(store: LocalStore, events: int, *, touch: bool) -> None:
 
 
 def _raw_rate(directory: Path, events: int, seconds: float) -> float:
-    """The baseline: read the same rows through the same index as tuples, directly on this thread."""
+    """Return the baseline rate: the rows per second that this thread reads directly from SQLite, as tuples.
+
+    The query reads the same rows through the same index as the store does.
+    """
     from shoal.storage.tables.database import open_connection
 
     (path,) = (path for path in directory.glob("db/*/*.db") if path.name != "catalog.db")
@@ -111,7 +117,7 @@ def _raw_rate(directory: Path, events: int, seconds: float) -> float:
 
 
 class ByType(msgspec.Struct, frozen=True):
-    """Seconds that each read of the rare type took, in the small and in the large store."""
+    """The seconds that each read of the `RARE_TYPE` events took, in the small store and in the large store."""
 
     small_s: list[float]
     large_s: list[float]
@@ -211,7 +217,8 @@ async def long_phases(directory: str, appends: int) -> LongStream:
             versions = dict(zip(took, (at, -1), strict=True))
             turns = list(took.items())
             for number in range(appends):
-                turns.reverse()  # so that periodic work, such as the writer's, affects both equally
+                # So that periodic work, such as database commits, affects both streams equally.
+                turns.reverse()
                 for stream_id, times in turns:
                     began = time.perf_counter()
                     versions[stream_id] = int(

@@ -21,13 +21,16 @@ if TYPE_CHECKING:
 
 _STORE: Final = "main"
 _PAUSE_S: Final = 0.005
-"""The pause between appends. Without it, fast appends between removal steps would outnumber the delayed ones."""
+"""The pause between appends.
+
+Without a pause, the many fast appends between two removal steps would hide the few appends that a step delays.
+"""
 _POLL_S: Final = 1.0
 _TIMEOUT_S: Final = 1_800
 
 
 class Removal(msgspec.Struct, frozen=True):
-    """One removal, and the durations of appends during it and without it."""
+    """The duration of a removal, the database size before and after, and append latencies with and without removal."""
 
     seconds: float
     bytes_before: float
@@ -87,7 +90,7 @@ async def _append_during(store: LocalStore, work: Awaitable[None]) -> list[float
 
 
 async def _remove(node: Node) -> None:
-    """Remove the events, and wait until the file has shrunk and shrinks no further."""
+    """Remove the old events, and wait until the database file has at least halved and has stopped shrinking."""
     full = last = _file_bytes(node)
     await node.store(_STORE).streams.scavenge("old", keep_versions=1, require_snapshot=False)
     async with asyncio.timeout(_TIMEOUT_S):

@@ -24,7 +24,7 @@ _WARM_UP: Final = 50
 _PAGE: Final = 1_000
 _BLOCK: Final = 1_000
 _KINDS: Final = 100
-"""The number of streams in the catch-up store, and the number of event types other than the common one."""
+"""The catch-up store has this many streams, and this many event types besides `COMMON_TYPE`."""
 _OF_EACH: Final = 25
 
 
@@ -109,7 +109,7 @@ async def _delivered_s(
         group.create_task(consume())
         for number in range(events):
             await free.acquire()
-            await asyncio.sleep(0)  # so that the consumer waits before the append
+            await asyncio.sleep(0)  # let the consumer start waiting before the append begins
             began.append(time.perf_counter())
             version = await store.streams.append(stream_id, int(version), new_events(number, 1))
             appended.append(time.perf_counter() - began[-1])
@@ -120,7 +120,11 @@ async def _delivered_s(
 
 
 class CatchUp(msgspec.Struct, frozen=True):
-    """Events per second in each phase: read in pages, and delivered and acked for each kind of consumer."""
+    """The events per second in each phase.
+
+    `pages` is the baseline of plain reads. The other fields count delivered and acked events: `every` for one consumer
+    of all events, `of_type` for one consumer of one type, and `many` for fifty consumers.
+    """
 
     pages: list[float]
     every: list[float]
@@ -166,7 +170,10 @@ def _row(name: str, what: str, rates: list[float], found: CatchUp, must: float |
 
 
 async def fill_kinds(directory: str, events: int) -> None:
-    """Job: fill the store. Every second event has the common type; other types and the streams rotate."""
+    """Job: fill the store for the catch-up benchmark, appending blocks of events to `_KINDS` streams in turn.
+
+    Every second event has the type `COMMON_TYPE`. The remaining events cycle through `_KINDS` other types.
+    """
     import shoal
 
     size = min(_BLOCK, events // _KINDS)
@@ -193,7 +200,10 @@ def _selections(events: int) -> list[Selection]:
 
 
 async def catch_up_phases(directory: str, events: int) -> CatchUp:
-    """Job: alternate between reading pages, subscribing to all events, to one type, and with fifty subscriptions."""
+    """Job: measure plain reads and three subscription workloads in turn.
+
+    The workloads are one subscription to all events, one subscription to a single type, and fifty subscriptions.
+    """
     import shoal
 
     result = CatchUp([], [], [], [])
@@ -219,7 +229,7 @@ async def _pages_rate(store: LocalStore, events: int) -> float:
 
 
 async def _delivered_rate(store: LocalStore, selections: list[Selection], prefix: str) -> float:
-    """The combined events per second, from subscribing until the last ack is durable."""
+    """Return the total events per second of all subscriptions, timed from subscribing until the last ack is durable."""
     began = time.perf_counter()
     await asyncio.gather(
         *(_consume(store, selection, f"{prefix}-{number}") for number, selection in enumerate(selections))

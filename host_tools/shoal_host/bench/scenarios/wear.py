@@ -80,7 +80,7 @@ async def append_counting(data_dir: str, events: int, batch: int) -> Wear:
 
 
 def _written() -> int:
-    """`shoal_bytes_written_total` of this process."""
+    """Return the bytes that this process has written to disk, as in the metric `shoal_bytes_written_total`."""
     from shoal.observe.metrics import bytes_written
 
     found = bytes_written()
@@ -99,7 +99,10 @@ async def _sqlite_per_event(directory: Path, events: int, batch: int) -> float:
 
 
 def sqlite_counting(directory: str, events: int, batch: int) -> int:
-    """Job: insert the same events into a plain table, one durable commit per batch. Returns the bytes written."""
+    """Job: insert the benchmark's events into a plain SQLite table, and return the bytes written.
+
+    Each batch is one durable commit.
+    """
     import apsw
 
     before = _written()
@@ -140,7 +143,7 @@ class FakeTimeLoop(asyncio.SelectorEventLoop):
 
 
 async def slowly(bench: Bench) -> list[Row]:
-    """Measure the bytes written at one event and one poll per second, over 10 streams."""
+    """Measure the bytes written when one event is appended and one poll is made per second, across 10 streams."""
     directory, seconds = bench.fresh("slow"), bench.sizes.slow_s
     device = Device(directory)
     with device.counting(bench.sizes.quiet_s) as counted:

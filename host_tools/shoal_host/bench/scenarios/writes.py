@@ -1,4 +1,7 @@
-"""Measures appends to the embedded store by one writer, many writers and batches, compared with raw SQLite inserts."""
+"""Measures appends to an embedded store with one writer, with many writers, and in batches.
+
+Batched appends are compared with raw SQLite inserts.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,11 @@ _COLUMNS: Final = ("position", "stream", "version", "type", "event_id", "own_id"
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """One phase of durable appends, with disk probes before and after. `sustained` includes the time to close."""
+    """The results of one phase of durable appends.
+
+    `sustained` is the append rate including the time to close the store. The `disk_` fields are the means of disk
+    probes before and after the phase.
+    """
 
     rate: float
     sustained: float
@@ -78,7 +85,7 @@ async def phases(bench: Bench, writers: int, batch: int, *, loop: Loop = "asynci
 
 
 async def one_writer(bench: Bench) -> list[Row]:
-    """1 writer, 1 event per append."""
+    """Measure the append latency of one writer, with one event per append."""
     found = await phases(bench, 1, 1)
     extra_ms = Spread.of((phase.p50_s - phase.disk_p50_s) * 1000 for phase in found)
     disk_ms = Spread.of(phase.disk_p50_s * 1000 for phase in found).median
@@ -97,7 +104,7 @@ async def one_writer(bench: Bench) -> list[Row]:
 
 
 async def many_writers(bench: Bench) -> list[Row]:
-    """64 writers, 1 event per append."""
+    """Measure the throughput of 64 writers, with one event per append."""
     found = await phases(bench, 64, 1)
     ratio = Spread.of(phase.rate / phase.disk_rate for phase in found)
     rate = Spread.of(phase.rate for phase in found)
@@ -124,21 +131,24 @@ async def many_writers(bench: Bench) -> list[Row]:
 
 
 async def batch_100(bench: Bench) -> list[Row]:
-    """100 events per append."""
+    """Measure the throughput of one writer, with 100 events per append."""
     return [await _batched(bench, 100, 80_000)]
 
 
 async def batch_1000(bench: Bench) -> list[Row]:
-    """1,000 events per append."""
+    """Measure the throughput of one writer, with 1,000 events per append."""
     return [await _batched(bench, 1_000, 150_000)]
 
 
 async def _batched(bench: Bench, batch: int, must: float) -> Row:
-    """Compare batched appends with raw SQLite. The ratio uses sustained rates, so both include SQLite's commits."""
+    """Compare batched appends with raw SQLite inserts.
+
+    The ratio uses `Phase.sustained`, so that the time for SQLite's commits is included on both sides.
+    """
     found: list[Phase] = []
     raw: list[float] = []
     seconds, probe_s = bench.sizes.phase_s, bench.sizes.probe_s
-    for _ in range(PHASES):  # alternating, so that both run under the same conditions
+    for _ in range(PHASES):  # alternate raw SQLite and shoal, so that both run under the same conditions
         raw.append(await bench.run_job(float, raw_phase, seconds, 1))
         found.append(await bench.run_job(Phase, append_phase, 1, batch, seconds, probe_s, "asyncio"))
     rate = Spread.of(phase.rate for phase in found)
@@ -181,8 +191,8 @@ def _disk_rate(found: list[Phase]) -> float:
 def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
     """Job: measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
 
-    The rows are built outside the timing, so the result is an upper bound for the store. The WAL is checkpointed at
-    the same size as in the store, and once more at the end.
+    Building the rows is not timed, so the result is an upper bound for the store's rate. The WAL is checkpointed at the
+    same size as in the store, and once more at the end.
     """
     from shoal.storage.tables.database import open_connection
     from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate

@@ -30,7 +30,7 @@ _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
     "lag": ({"subscription", "above"}, {"for"}),
     "away": (set(), {"for"}),
 }
-"""The required and the optional options of each kind of condition."""
+"""Maps each kind of alarm condition to its required options and its optional options."""
 
 
 @click.group()
@@ -134,7 +134,7 @@ Example:
 )
 @target_options
 def list_(target: Target, *, as_json: bool) -> None:
-    """List the alarms of the store, and what they fire for."""
+    """List the store's alarms, and what each is currently firing for."""
     found = _with_alarms(target, lambda alarms: alarms.list())
     if as_json:
         print_json(found)
@@ -171,7 +171,7 @@ Example:
 def send_test(target: Target, name: str, *, as_json: bool) -> None:
     """Send a test notification to each target of the alarm NAME.
 
-    The exit code is 1 if a target did not receive it.
+    The exit code is 1 if any target did not receive the notification.
     """
     tested = _with_alarms(target, lambda alarms: alarms.test(name))
     if as_json:

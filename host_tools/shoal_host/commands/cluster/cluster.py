@@ -32,7 +32,7 @@ _COLUMNS: Final = ("id", "role", "url", "alive", "lag")
 def cluster() -> None:
     """Show the state of a cluster and change its members.
 
-    You can use any node: changes are forwarded to the leader. They need a token with the role admin.
+    You can use any node: changes are forwarded to the leader. Changes need a token with the role admin.
     """
 
 
@@ -210,10 +210,9 @@ Example:
 def accept(node: str, *, target: Target, as_json: bool) -> None:
     """Accept that a member runs on other hardware.
 
-    A member waits for this command when its card was put into another board.
-
-    Until then it neither votes nor acknowledges events. The previous board must never run again with its old
-    data. You can use any node for this command, even while there is no leader.
+    When a member's card is moved to another board, the member neither votes nor acknowledges events until you run this
+    command. The previous board must never run again with its old data. You can use any node for this command, even
+    while there is no leader.
     """
     view = _change(target, "accept", {"node_id": node}, lambda view: node in _names(view))
     text = f"{node} takes part again. Its previous board must never run again with the old data"
@@ -238,9 +237,9 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
 
     Acknowledged events that only the destroyed nodes had are lost.
 
-    The node at --url becomes a cluster of one and keeps all its data. Choose the survivor with the highest log
-    entry. Then wipe the other nodes and add them again. They must never run with their old data, or there
-    would be two diverging stores. The command is refused while a majority is alive.
+    The node at --url becomes a cluster of one and keeps all its data. Choose the survivor with the highest log entry.
+    Then wipe the other nodes and add them again. They must never run with their old data, or there would be two
+    diverging stores. The command is refused while a majority is alive.
     """
     if len(target.urls) != 1:
         raise ConfigError("--url", "specify exactly one node: the survivor")
@@ -277,11 +276,12 @@ Examples:
 def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     """Confirm an update after it has proved itself.
 
-    This activates the newest rules and file formats of the installed release.
+    Confirming activates the newest rules and file formats of the installed release.
 
-    After an update the data stays as the previous release left it, so that you can go back to that release. When the
-    new release has proved itself on every node, confirm it. The command lists the changes, after which the previous
-    release can no longer open the data. It works the same way for a single node and for a cluster.
+    After an update, the data keeps the format of the previous release, so that you can go back to that release. Confirm
+    the update when the new release has proved itself on every node. The command lists what will change. Once you
+    confirm, the previous release can no longer open the data. The command works the same way for a single node and for
+    a cluster.
     """
     level = with_cluster(target, lambda client: client.feature_level())
     if level["confirmed"] == level["latest"]:
@@ -316,7 +316,7 @@ def _typed(wanted: str) -> str:
     try:
         return str(click.prompt(f"Type {wanted} to continue", default="", show_default=False, err=True))
     except click.Abort:
-        if sys.stdin.isatty():  # Ctrl-C
+        if sys.stdin.isatty():  # at a terminal, Abort means that the user pressed Ctrl-C
             raise
         raise InvalidRequest(_unconfirmed(wanted), pointer="--confirm") from None
 
@@ -371,7 +371,7 @@ def _done(view: View, text: str, *, as_json: bool) -> None:
 
 
 def _names(view: View, *, voting: bool = False) -> set[str]:
-    """Node ids and peer addresses of the members."""
+    """Return the node ids and peer addresses of all members. With `voting`, leave out the learners."""
     members = [member for member in view["members"] if not voting or member["role"] != "learner"]
     return {name for member in members for name in (member["id"], *member["addresses"])}
 

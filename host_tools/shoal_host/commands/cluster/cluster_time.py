@@ -20,7 +20,7 @@ from shoal_host.terminal.prompts import agreed
 
 _COLUMNS: Final = ("id", "time", "source", "known by", "ahead")
 _APART_MS: Final = 1_000
-"""A larger difference between the clocks is reported."""
+"""The command reports when the nodes' clocks differ by more than this many milliseconds."""
 
 
 @click.command(
@@ -65,9 +65,9 @@ def time(
 ) -> None:
     """Show and set the time of the nodes, and correct the times of events.
 
-    Nodes whose clocks are synchronised (ntp) share their time with the other nodes. If no node has internet, --now sends
-    the time of this machine to one node, which forwards it to the others. New events then get the right time. Nodes
-    whose clocks are synchronised keep their own time.
+    Nodes whose clocks are synchronised (ntp) share their time with the other nodes. If no node has internet, --now
+    sends the time of this machine to one node, which forwards it to the others. New events then get the right time.
+    Nodes whose clocks are synchronised keep their own time.
 
     --shift corrects events that got their time from a wrong clock. It shows what will change, and asks first. Only
     clock_time changes, and --take-back undoes the correction. Events with an occurred_at keep that time. --now and
@@ -160,7 +160,7 @@ async def _set_time(client: ClusterClient) -> View:
 
 
 async def _ask_first_node(client: ClusterClient, *, set_time: bool) -> View:
-    """The response of the first node that can be reached. Raises ShoalError."""
+    """Get the time from the first reachable node, or set it there, and return the response. Raises ShoalError."""
     for url in client.urls:
         body: dict[str, Any] = {"time": datetime.now(UTC).isoformat()}
         try:

@@ -94,7 +94,7 @@ def discover(
 
 
 async def listen(config: Config, secret: bytes, duration_s: float) -> tuple[list[Peer], list[str]]:
-    """Listen for `duration_s`, and return the discovered nodes and the addresses without a name. Raises OSError."""
+    """Run discovery for `duration_s`. Return the nodes found, and any other addresses found. Raises OSError."""
     from shoal.base.clock import SystemClock
     from shoal.discovery.discovery import Discovery
 

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from shoal.security.identity import TlsIdentity
 
 CLOCK_S: Final = 5.0
-"""A larger clock difference than this is reported."""
+"""Clocks that differ by more than this many seconds cause a warning."""
 LISTEN_MORE_S: Final = 1.0
-"""How much longer than one beacon interval to listen."""
+"""The discovery check listens for one beacon interval plus this many seconds."""
 _PROBE_S: Final = 3.0
 
 Row = tuple[str, str, str, str]
@@ -89,7 +89,7 @@ async def _examine(config: str | None, target: Target) -> list[Row]:
 
 
 def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIdentity | None]:
-    """Load the configuration and keys of the local node, if there is one. Blocks."""
+    """Load the local node's configuration and keys, if any, and add the results to `rows`. This call blocks."""
     from shoal.__main__ import read_config
     from shoal.discovery.discovery import read_secret
     from shoal.security.identity import load_identity
@@ -159,7 +159,7 @@ def _disk(health: dict[str, Any]) -> Row:
 
 
 def event_times(health: dict[str, Any]) -> Iterator[Row]:
-    """Warn if a node's clock and its event timestamps disagree. The first release does not report this."""
+    """Warn if a node's clock and its event timestamps disagree. Nodes on shoal's first release do not report this."""
     match health.get("clock"):
         case {"disagreement": "order-ahead"}:
             seen = "a clock was ahead, and so are the timestamps of new events, which keep their order"
@@ -172,7 +172,10 @@ def event_times(health: dict[str, Any]) -> Iterator[Row]:
 
 
 async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Row]:
-    """Compare the node's event time with this machine's clock. The first release only offers the Date header."""
+    """Compare the time that the node gives to new events with this machine's clock.
+
+    Nodes on shoal's first release do not report that time, so the HTTP Date header (`date`) is the fallback.
+    """
     apart_ms = 0
     try:
         view = await client.time(url)
@@ -231,7 +234,7 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Row]:
 
 
 async def _peer_ports(identity: TlsIdentity, found: Sequence[View], seeds: Sequence[str]) -> list[Row]:
-    """Connect to the peer port of each member and seed with this node's keys."""
+    """Check that a TLS connection with this node's keys succeeds to the peer port of each member and seed."""
     ports = {
         (member["id"], address)
         for view in found
@@ -268,7 +271,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
     except (OSError, TimeoutError, ValueError) as error:
         return (
             step,
-            "FAILS" if node_id else "warning",  # the cluster may work without that seed
+            "FAILS" if node_id else "warning",  # only a warning for a seed, which the cluster may not need
             f"no connection: {str(error) or 'timed out'}",
             "check the power, shoald, the firewall and peer_listen",
         )

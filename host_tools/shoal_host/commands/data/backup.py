@@ -71,7 +71,7 @@ async def _download(
     def take(piece: bytes) -> None:
         try:
             file.write(piece)
-        except OSError as error:  # otherwise it would be reported as a connection error
+        except OSError as error:  # an OSError would be reported as a connection error
             raise unwritable(path, error) from error
         digest.update(piece)
 

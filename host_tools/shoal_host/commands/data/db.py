@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sqlite_utils import Database
 
 _STEPS: Final = 10_000
-"""How many SQLite instructions run between two checks for Ctrl-C. They take some tens of microseconds."""
+"""The number of SQLite instructions between two checks for Ctrl-C. This many take tens of microseconds."""
 
 _EVENTS_VIEW = """
 CREATE TEMP VIEW events AS
@@ -183,7 +183,10 @@ def _allow(action: int, *_: str | None) -> int:
 
 
 def _check_signals() -> None:
-    """Let Python handle Ctrl-C, which it does only while it runs Python code and so not during a long query."""
+    """Do nothing, but give Python a chance to handle Ctrl-C during a long query.
+
+    Python handles signals only while it runs Python code, so SQLite calls this function periodically.
+    """
 
 
 def _explained(error: sqlite3.DatabaseError, path: Path) -> Exception:

@@ -121,14 +121,14 @@ def up(
     except Died as error:
         if as_json:
             raise
-        note(f"shoal: {error}")  # this keeps the line breaks in the child's last output
+        note(f"shoal: {error}")  # printed here to keep the line breaks in the child's last output
         sys.exit(error.exit_code)
     finally:
         forget_unprinted()
 
 
 class _SingleNode:
-    """Runs one node and its agent, from start to stop."""
+    """Runs one node and, optionally, the agent that appends this machine's readings."""
 
     def __init__(
         self,

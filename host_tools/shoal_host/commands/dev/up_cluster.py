@@ -120,7 +120,10 @@ async def _start(cluster: LocalCluster) -> str:
 def _start_tasks(
     cluster: LocalCluster, first: LocalNode, leader: str, agent: LocalAgent | None, *, as_json: bool
 ) -> list[asyncio.Task[None]]:
-    """Start the tasks that supervise the agent, print leader changes and readings, and read keyboard commands."""
+    """Start and return the background tasks.
+
+    The tasks supervise the agent, print leader changes, print the agent's readings, and read keyboard commands.
+    """
     tasks = [] if agent is None else [asyncio.create_task(agent.supervise())]
     if as_json:
         return tasks
@@ -155,7 +158,10 @@ async def _read_keys(cluster: LocalCluster) -> None:
 
 
 async def run_keys(cluster: LocalCluster, keys: str) -> str:
-    """Run a typed command such as k2, s2, p2 or c2. Returns the message for the user."""
+    """Run a keyboard command and return the message for the user.
+
+    A command is k (kill), s (start), p (pause) or c (continue), followed by a node's number.
+    """
     match, count = _KEYS.fullmatch(keys.strip()), len(cluster.places)
     if match is None or int(match[2]) > count:
         return f"type k, s, p or c and a node from 1 to {count}: kill, start, pause, continue"

@@ -39,7 +39,7 @@ _MISREAD: Final = (
 
 
 class ExpectedVersion(click.ParamType[int]):
-    """`any`, `none`, `exists` or a version from 0."""
+    """A Click type for an expected version: `any`, `none`, `exists` or a non-negative integer."""
 
     name = "VERSION"
 
@@ -224,11 +224,14 @@ def _given(data: str | None) -> str:
 
 
 def _guessed(file: BinaryIO | None, table: TableForm | None) -> str:
-    """Returns the format that a file's name suggests. Standard input is JSON lines, which are stored as they arrive."""
+    """Guess the input format from the file's name.
+
+    Standard input is taken to be JSON lines, so that each line can be stored as it arrives.
+    """
     if file is None:
         return "jsonl"
     ending = Path(file.name).suffix.lower()
-    # Loggers also name their tables .dat or .txt.
+    # With table options, an unknown suffix means CSV, because data loggers also write tables as .dat or .txt.
     other = "json" if table is None or "json" in ending else "csv"
     return {".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(ending, other)
 
@@ -236,7 +239,7 @@ def _guessed(file: BinaryIO | None, table: TableForm | None) -> str:
 def _records(
     lines: Lines, form: str, table: TableForm | None, common: NewEvent, report: Report, *, of_file: bool
 ) -> Iterator[Record]:
-    """Returns the events of a file in this format. Raises click.UsageError for options that do not apply to it."""
+    """Parse `lines` in the format `form` into events. Raises click.UsageError if an option does not suit the format."""
     whole = common.event_type == "-"
     if common.event_id is not None:
         raise click.UsageError("put ids into the lines (TYPE -), or leave them to --deduplicate")
@@ -257,7 +260,10 @@ def _records(
 
 
 def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:
-    """Yields the records, after a hint if the first line is an array of objects, which is stored as one event."""
+    """Yield `records` unchanged, but first print a hint if the input begins with a JSON array of objects.
+
+    Such a line is stored as a single event, which the user may not expect.
+    """
     if re.match(rb"\s*\[\s*\{", lines.beginning()):
         note(
             "shoal: a line that is an array is one event; --format json makes an event of each of its elements"
@@ -285,7 +291,8 @@ def _show(result: Appended | None, count: int, known: int, report: Report, *, as
             | {"already_there": known}
             | {name: value for name, value in remarks.items() if value}
         )
-        for warning in report.warnings:  # only now, since an error is one document on standard error
+        # Delayed until success, because after an error stderr must be one JSON document.
+        for warning in report.warnings:
             _warn(warning)
     elif result is None:
         click.echo("nothing to append")

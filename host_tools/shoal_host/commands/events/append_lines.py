@@ -28,11 +28,11 @@ from shoal_host.terminal.exits import Interrupted
 from shoal_host.terminal.progress import LongWork
 
 _BATCH_BYTES: Final = 1024 * 1024
-"""A batch of large events is sent at this size, even if it is not full."""
+"""A batch is sent as soon as its event data reaches this size, even if it has room for more events."""
 
 
 def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool]) -> Iterator[list[Record]]:
-    """Yields batches of at most `size` records, and smaller ones if the next line has not arrived yet."""
+    """Yield batches of at most `size` records. A batch is yielded early if the next line has not arrived yet."""
     batch: list[Record] = []
     held = 0
     for record in records:
@@ -48,7 +48,11 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
 
 
 class Appender:
-    """Appends events. With `reuses_ids` it stores deleted events again, but only those of the first deletion found."""
+    """Appends events, and handles event ids that belong to a deleted stream.
+
+    With `reuses_ids`, deleted events are stored again. This applies only to the first deletion that an append runs
+    into: ids from any other deletion still raise EventDeleted.
+    """
 
     def __init__(self, *, reuses_ids: bool) -> None:
         self._reuses_ids = reuses_ids
@@ -63,7 +67,10 @@ class Appender:
         *,
         skip_known: bool = False,
     ) -> Appended:
-        """Like `Streams.append`, but an EventDeleted error names the option that would help."""
+        """Call `Streams.append`.
+
+        On EventDeleted, retry if `reuses_ids` allows it, or suggest --reuse-ids if it is off.
+        """
         append = partial(store.streams.append, stream_id, expected_version, events, skip_known=skip_known)
         try:
             return await append(reuse_ids=self._deletion)
@@ -77,9 +84,10 @@ class Appender:
 
 
 class LineAppends:
-    """Appends batches to one stream over one connection, and counts what was stored, even after an error.
+    """Appends batches to one stream over one connection, and counts the stored events, even after an error.
 
-    With `are_timed_rows`, the events come with chained ids, and are stored under the ids of `RowIds`.
+    `are_timed_rows` means that the events are table rows with a time column. Such events arrive with ids from
+    `with_chained_ids`, but are stored under the ids that `RowIds` assigns.
     """
 
     def __init__(
@@ -94,9 +102,9 @@ class LineAppends:
     ) -> None:
         self.result: Appended | None = None
         self.count = 0
-        self.known = 0  # how many of the counted events were already stored
-        self.timeless = 0  # how many of the known events were stored without their times
-        self.misread = 0  # how many of the known events were stored with a wrong time
+        self.known = 0  # how many of the events in `count` were already stored
+        self.timeless = 0  # how many of the events in `known` were stored without their times
+        self.misread = 0  # how many of the events in `known` were stored with a wrong time
         self._row_ids = RowIds(stream_id) if are_timed_rows else None
         self._may_be_chained = True
         self._skips_known = expected_version == ANY_VERSION
@@ -108,9 +116,10 @@ class LineAppends:
         self._sending: list[int] = []
 
     def run(self, batches: Iterator[list[Record]]) -> None:
-        """Append the batches in order. Input is read between appends in this thread, so that Ctrl-C interrupts it.
+        """Append the batches in order.
 
-        Raises Interrupted or ShoalError, with a note on how many events were appended.
+        The input is read on the calling thread between appends, so that Ctrl-C can interrupt a blocked read. Raises
+        Interrupted or ShoalError, with a note on how many events were appended.
         """
         connection = environment().connect(self._target)
         with asyncio.Runner() as runner, LongWork("appending") as work:
@@ -148,15 +157,16 @@ class LineAppends:
             await self._append(store, rest)
 
     async def _recognise(self, store: Store, batch: list[Record]) -> None:
-        """Count the rows that an earlier release stored under their chained ids, up to the first that it did not.
+        """Count the leading rows of `batch` that an earlier release has already stored under their chained ids.
 
-        The first new row raises WrongExpectedVersion. An append that expects an impossible version stores nothing, but
-        still recognises a duplicate. Unlike a read, it also knows the ids of events that were removed or deleted.
+        Raises WrongExpectedVersion at the first new row. The rows are looked up by appending them with an impossible
+        expected version. Such an append stores nothing, but still detects duplicates. Unlike a read, it also detects
+        events that have since been removed or deleted.
         """
         self._sending = [record.line for record in batch]
         timed = [record.misread or record.event for record in batch]
         timeless = [msgspec.structs.replace(event, occurred_at=None) for event in timed]
-        for events in (timed, timeless):  # at feature level 1, they were stored without their times
+        for events in (timed, timeless):  # at feature level 1, rows were stored without their times
             with suppress(EventIdReused):
                 result = await self._appender.append(store, self._stream_id, MAX_VERSION, events)
                 self._count(result, len(events))
@@ -176,14 +186,15 @@ class LineAppends:
             middle = len(batch) // 2
             if middle == 0:
                 raise
-            # Bisect the batch to find the known events without skip_known, or a known id with other content.
+            # Some id in the batch is already stored. Bisect the batch, either to skip the stored events when
+            # `skip_known` is unavailable, or to find the id that is stored with different content.
             await self._append(store, batch[:middle])
             await self._append(store, batch[middle:])
             return
         self._count(result, len(batch))
 
     async def _append_new(self, store: Store, events: list[NewEvent]) -> Appended:
-        """Append the events, or only those that the stream lacks if the node can do that."""
+        """Append the events. If the node supports `skip_known`, ask it to skip events that are already stored."""
         append = partial(self._appender.append, store, self._stream_id, self._expected_version, events)
         if self._skips_known and events[0].event_id is not None:
             try:
@@ -203,11 +214,11 @@ class LineAppends:
         if not result.duplicate and self._expected_version != ANY_VERSION:
             self._expected_version = int(result)
         elif self._expected_version not in {ANY_VERSION, STREAM_EXISTS}:
-            # Known events may be older than the expected version.
+            # Never lower the expected version: a duplicate may have been stored at an earlier version.
             self._expected_version = max(self._expected_version, int(result))
 
     def _explain(self, error: ShoalError) -> None:
-        """Add the line numbers to the error, and how many events were appended before it."""
+        """Annotate `error` with the affected line numbers and the number of events appended before the error."""
         error.facts["appended"] = self.count
         if self._sending and isinstance(error, InvalidRequest):
             self._name_lines(error)
@@ -221,7 +232,7 @@ class LineAppends:
         at = re.match(r"/events/(\d+)", error.pointer)
         error.detail = f"{_lines(self._sending[int(at[1])] if at else self._sending)}: {error.detail}"
         error.args = (error.detail,)
-        # The first release does not know this field.
+        # Nodes on shoal's first release do not know the field `occurred_at`.
         if self._row_ids is not None and error.pointer.endswith("/occurred_at"):
             error.add_note(
                 "the times of rows need feature level 2: update every node, then run `shoal cluster confirm`"

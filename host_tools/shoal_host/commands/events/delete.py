@@ -69,7 +69,7 @@ def delete(
 
 
 async def _is_tombstoned(store: Store, stream_id: str) -> bool:
-    """Whether the stream was deleted permanently, which the response to a soft delete does not show."""
+    """Return whether the stream was deleted permanently. The response to a soft delete does not say so."""
     try:
         await store.streams.read_page(stream_id, None, 1)
     except StreamTombstoned:

@@ -99,7 +99,7 @@ def set_(
 
 
 def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> None:
-    """Name the policy that the new one replaces, and those that overrule it."""
+    """Tell the user which policy `wanted` replaces, and which policies would remove events earlier than `wanted`."""
     for other in others:
         if other.name == wanted.name and other != wanted:
             note(f"this policy replaces {_described(other)}")
@@ -108,14 +108,17 @@ def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> 
 
 
 def _delays(plan: RetentionPlan) -> list[str]:
-    """Explains why removal by age is waiting or blocked. Nodes of earlier releases and fakes send no notes."""
+    """Return messages that explain why removal by age is delayed or blocked.
+
+    Earlier releases and test fakes leave `plan.notes` empty, so a default message is used for them.
+    """
     if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
         return ["age does not count yet: the node's clock has to be synchronised for 24 hours"]
     return [*map(visible, plan.notes)]
 
 
 def _limits(policy: RetentionPolicy) -> tuple[str, str, str]:
-    """The age, the count and the size in words. Each is empty if it is not limited."""
+    """Format the policy's age, count and size limits. A limit that is not set becomes ""."""
     return (
         "" if policy.max_age_ms is None else _age(policy.max_age_ms),
         "" if policy.max_count is None else f"{policy.max_count:,}",
@@ -167,7 +170,7 @@ async def _all_delays(store: Store, policies: Sequence[RetentionPolicy]) -> list
     delays: list[str] = []
     for policy in policies:
         if policy.max_age_ms is not None:
-            with suppress(NotFound):  # it was removed meanwhile
+            with suppress(NotFound):  # the policy may have been removed since it was listed
                 delays += _delays(await store.retention.get(policy.name))
     return [*dict.fromkeys(delays)]
 

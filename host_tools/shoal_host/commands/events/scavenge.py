@@ -22,7 +22,7 @@ from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.reading_line import human_bytes
 
 _NAMED = 5
-"""For how many streams the notes explain why events stay."""
+"""The maximum number of streams to name when explaining why events were not removed."""
 
 
 @click.command(
@@ -119,7 +119,10 @@ def scavenge(
 
 
 async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us: int) -> list[str]:
-    """A note for each stream in which a younger event ended the removal, although older ones follow it."""
+    """Return a note for each stream that still has events older than `before_us`.
+
+    Removal stops at the first event that is too recent. Older events remain if they come after that event.
+    """
     notes, until = [], timestamp(max(before_us - 1, EARLIEST_US))
     for each in removed:
         if each.held_by:

@@ -48,7 +48,7 @@ def streams(
     """
 
     async def listed(store: Store) -> StreamsPage:
-        """Reads pages until `count` streams are found or none are left."""
+        """Read pages until `count` streams are found or the listing ends."""
         found, at = list[StreamInfo](), after
         while True:
             page = await store.streams.list_page(prefix, pattern, at, count - len(found), system=system)

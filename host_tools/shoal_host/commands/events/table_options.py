@@ -1,4 +1,4 @@
-"""The options with which `append` reads a table. Every cell is text unless an option names its column."""
+"""The options of `shoal append` for CSV and TSV input. A cell is read as text unless an option names its column."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from shoal_host.terminal.exits import one_line
 
 
 class Zone(click.ParamType[tzinfo]):
-    """A time zone by its name, or by its offset from UTC."""
+    """A Click type for a time zone, given by its name or by its offset from UTC."""
 
     name = "ZONE"
 

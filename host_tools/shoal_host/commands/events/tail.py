@@ -77,7 +77,7 @@ def tail(
 async def _events(
     store: Store, selection: EventFilter, stream_id: str | None, after: int | None, last: int
 ) -> AsyncIterator[Event]:
-    """Yields the past events up to a position, and then the new events after it, without a gap."""
+    """Yield the requested past events and then new events as they arrive, without a gap between the two."""
     if after is None and selection.since is None:
         events, after = await _latest(store, selection, stream_id, last)
         for event in events:
@@ -94,7 +94,7 @@ async def _events(
 async def _latest(
     store: Store, selection: EventFilter, stream_id: str | None, last: int
 ) -> tuple[list[Event], int]:
-    """Returns the `last` events in order, and the position after which the tail continues."""
+    """Return the newest `last` events, oldest first, and the position after which to follow new events."""
     page = await store.streams.read_events(selection, None, max(1, last), "backward")
     if stream_id is None:
         return page.events[:last][::-1], page.head

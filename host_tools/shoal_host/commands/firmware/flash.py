@@ -131,7 +131,7 @@ def _list_disks(*, as_json: bool) -> None:
 
 
 def _paths(image: Path, devices: Sequence[Path], count: int) -> list[Path]:
-    """Where each card is written. All are examined before the first is touched."""
+    """Return the device or file to write for each card. All paths are validated before any card is written."""
     if len(devices) not in {1, count} or len({path.resolve() for path in devices}) < len(devices):
         raise click.UsageError("name one DEVICE for all cards, or a different one for each")
     paths, first = list(devices), devices[0]
@@ -165,7 +165,7 @@ def _confirm(path: Path, *, yes: bool, any_disk: bool) -> Disk | None:
 
 
 def _swap(path: Path, board: BoardRecords, finished: Sequence[BoardRecords]) -> None:
-    """Wait until the reader has a usable card that this command has not written."""
+    """Prompt for the next card until the reader contains a usable card that this command has not written yet."""
     block = card_layout().blocks["credentials"]
     while True:
         note(one_line(f"Put the card for {board.provisioning.node_id} into {path}, and press Enter."))

@@ -120,8 +120,8 @@ def build(
 def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -> None:
     """Make a signed update bundle from an image.
 
-    It holds the kernel and the root file system, and nothing that was provisioned. Use the keys that the image was
-    built with.
+    The bundle contains the kernel and the root file system, but no provisioned settings or keys. Use the keys that the
+    image was built with.
     """
     output, keys = _prepare(output or file.with_suffix(".raucb")), keys or development_keys()
     if output.exists() and output.samefile(file):
@@ -163,7 +163,8 @@ def sign(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -
 def inspect(file: Path, *, keys: Path | None, as_json: bool) -> None:
     """Check an image or a bundle, and show what it is.
 
-    A bundle must be signed with the keys. An image must trust them if --keys is given.
+    A bundle must be signed with --keys, or by default with your development keys. An image is checked against keys only
+    if --keys is given, and must then trust them.
     """
     with file.open("rb") as opened:
         is_bundle = file.suffix == ".raucb" or opened.read(len(_SQUASHFS)) == _SQUASHFS
@@ -223,7 +224,8 @@ def _show(file: Path, *, as_json: bool) -> None:
             f"the provisioning block of {file} is damaged ({error}): provision it again", DAMAGED
         ) from error
     release, name = manifest.release, None if provisioning is None else provisioning.node_id
-    digest = sha256_of(file) if file.is_file() else None  # reading a whole card would take an hour
+    # Not for a device: hashing a card would take an hour.
+    digest = sha256_of(file) if file.is_file() else None
     if as_json:
         facts = {"bytes": manifest.size, "used_bytes": used, "development": is_development(manifest.keyring)}
         print_json({"file": str(file), "release": release, **facts, "node_id": name, "sha256": digest})

@@ -52,8 +52,8 @@ def show(directory: Path, *, as_json: bool) -> None:
 def rotate(role: Role, directory: Path, *, as_json: bool) -> None:
     """Replace a key and the keys below it.
 
-    Replacing the release key needs the intermediate key; the others need the root key. Boards accept the new keys at
-    once. They refuse the old ones when they run an image that was built after the rotation.
+    Replacing the release key needs the intermediate key. Replacing any other key needs the root key. Boards accept the
+    new keys at once. A board refuses the old keys once it runs an image that was built after the rotation.
     """
     rotate_keys(directory, role)
     _show(directory, as_json=as_json)

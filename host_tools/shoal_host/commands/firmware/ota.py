@@ -81,7 +81,8 @@ def ota() -> None:
 def push(*, bundle: Path, force: bool, no_reboot: bool, as_json: bool, **options: Any) -> None:
     """Update one board, and wait for the outcome.
 
-    Only the difference is sent if this machine knows the running version. After a fall-back the exit code is 1.
+    If this machine knows the version that the board runs, only the difference is sent. The exit code is 1 if the board
+    falls back to its previous version.
     """
     started_s, update, file = time.monotonic(), _single(**options), open_bundle(bundle)
     found, sent_bytes = asyncio.run(update.push(file, force=force, reboot=not no_reboot))
@@ -115,7 +116,8 @@ def _single(*, target: Target, store_url: str | None, allow_outage: bool) -> Sin
 def confirm(*, target: Target, as_json: bool) -> None:
     """Keep the version that a board is trying, without its checks.
 
-    A board normally does this by itself. The feature level does not change: see `shoal cluster confirm`.
+    A board normally confirms a new version by itself, once its health checks pass. The feature level does not change:
+    see `shoal cluster confirm`.
     """
 
     async def keep(client: DeviceClient) -> DeviceStatus:
@@ -161,7 +163,7 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
 
 
 async def _ask_all(cluster: ClusterClient) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
-    """The state of each member by its URL, and the URLs at which a store responds."""
+    """Return the device status or error of each member, keyed by URL, and the URLs at which shoald responded."""
     asked = await cluster.ask_all()
     states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))
     return dict(zip((each.url for each in asked), states, strict=True)), tuple(
@@ -249,7 +251,7 @@ def _show(document: object, lines: Iterable[str], *, as_json: bool) -> None:
 
 
 def _failure_lines(update: UpdateStatus, *, logs: bool) -> Iterator[str]:
-    """The failed updates of a board, oldest first."""
+    """Yield lines that describe a board's failed updates, oldest first."""
     for failure in update.failures:
         what = "fell back" if failure.booted else "was not installed"
         banned = " and was banned" if failure.banned else ""
@@ -259,7 +261,7 @@ def _failure_lines(update: UpdateStatus, *, logs: bool) -> Iterator[str]:
 
 
 def _plan_lines(plan: Plan) -> Iterator[str]:
-    """The progress of a rollout."""
+    """Yield lines that describe the progress of a rollout."""
     yield f"Rollout {plan.state}: {plan.goal}"
     if plan.reason:
         yield f"  Reason: {plan.reason}"

@@ -1,4 +1,4 @@
 """Benchmarks of three-node clusters on loopback.
 
-They measure throughput, also compared with etcd and NATS, and outages under faults.
+The benchmarks measure throughput, compare it with etcd and NATS, and measure outages under faults.
 """

@@ -1,7 +1,6 @@
-"""Compares clusters under 64 connections spread over three nodes.
+"""Compares the append throughput of shoal, etcd and NATS, with 64 connections spread over three nodes.
 
-The runs alternate between shoald, over plain HTTP and through its client, and etcd and NATS through their
-clients.
+The runs alternate between four setups: shoal over plain HTTP, and shoal, etcd and NATS through their client libraries.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ async def appends(bench: Bench) -> list[Row]:
 
 
 def rows(found: dict[str, list[Load]], disk_rate: float) -> list[Row]:
-    """Build the rows. Their target is that shoal is faster than each other store that ran."""
+    """Build the result rows. The target of shoal's rows is to be faster than every other store that was measured."""
     rates = {name: Spread.of(one.rate for one in loads) for name, loads in found.items()}
     targets = {
         name: tuple(_ahead(rival, found[name], found[rival.name]) for rival in RIVALS if rival.name in found)

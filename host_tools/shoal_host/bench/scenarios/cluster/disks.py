@@ -1,6 +1,7 @@
-"""Measures elections and outages in a cluster of lab nodes whose disks are slow, stall or hang.
+"""Measures elections and outages in a cluster whose disks are slow, stall or hang.
 
-The lab's nodes have small journals, so they often start a new segment, which takes more than one sync.
+The nodes come from `shoal lab` and have small journals. They therefore often start a new journal segment, which takes
+more than one sync.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ _PAUSE_S: Final = 2.0
 
 
 async def slow(bench: Bench) -> list[Row]:
-    """Add 30 ms to each sync and stall a follower's disk for 3 s every minute. No election may result."""
+    """Add 30 ms to each sync, and stall a follower's disk for 3 s every minute. The target is zero elections."""
     directory, seconds = bench.fresh("slow"), bench.sizes.slow_disk_s
     async with _lab(directory) as lab:
         urls = [node.url for node in lab.nodes]
@@ -52,7 +53,7 @@ async def slow(bench: Bench) -> list[Row]:
 
 
 def slow_row(elections: int, seconds: float, stalls: int, acknowledged: int, longest_s: float) -> Row:
-    """Build the result row. Every new term counts, whether or not it elected a leader."""
+    """Build the result row. Every new term counts as an election, even if no leader was elected in it."""
     found = Spread.of([elections])
     return Row(
         "cluster-slow-disk",
@@ -126,7 +127,7 @@ async def _lab(directory: Path) -> AsyncIterator[LabCluster]:
 
 
 async def _leader(lab: LabCluster) -> int:
-    """Wait for a leader. Raises JobFailed."""
+    """Wait until there is a leader, and return its index in `lab.nodes`. Raises JobFailed."""
     end = time.monotonic() + _MINUTE_S
     while time.monotonic() < end:
         leader = await lab.leader()

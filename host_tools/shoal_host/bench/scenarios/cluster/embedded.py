@@ -1,4 +1,7 @@
-"""Measures a member embedded in the benchmark process, with two `shoald` peers, as leader and as follower."""
+"""Measures a cluster member that is embedded in the benchmark process, first as leader and then as follower.
+
+The other two members are `shoald` processes.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +44,11 @@ _WARM_UP_S: Final = 0.3
 _TIMEOUT_S: Final = 30
 _PAUSE_S: Final = 0.05
 _READS: Final = 300
-_numbers = count(1 << 40)  # far above the numbers of the transport's own pings
+_numbers = count(1 << 40)  # ping numbers, starting far above those that the transport uses itself
 
 
 class Shape(msgspec.Struct, frozen=True):
-    """One append workload: where it runs, its writers, its batch size and its target."""
+    """An append workload: the member's role, the number of writers, the batch size and the targets to meet."""
 
     name: str
     side: Side
@@ -56,7 +59,7 @@ class Shape(msgspec.Struct, frozen=True):
 
     @property
     def what(self) -> str:
-        """The label in the table."""
+        """The label of this workload in the report."""
         side = "on the leader" if self.side == "leader" else "through a follower"
         writers = f"{self.writers} writer{'' if self.writers == 1 else 's'}"
         return (
@@ -71,11 +74,11 @@ SHAPES: Final = (
     Shape("cluster-follower-64", "follower", 64, 1, 8_000, 2),
 )
 SIDES: Final[dict[Side, float]] = {"leader": 1.3, "follower": 2.3}
-"""The target for a linearizable read, in round trips to a peer."""
+"""Maps each role to the maximum latency of a linearizable read, as a multiple of the round trip to a peer."""
 
 
 class Done(msgspec.Struct, frozen=True):
-    """The result of one append phase, with the disk's speed around that time."""
+    """The results of one append phase. `disk_rate` is the mean fdatasync rate before and after the phase."""
 
     rate: float
     p50_s: float
@@ -90,11 +93,11 @@ class Reads(msgspec.Struct, frozen=True):
     p99_s: float
     trip_s: float
     unconfirmed_s: float
-    """The median with `consistency="leader"`, which does not contact a quorum."""
+    """The median latency of a read with `consistency="leader"`, which does not contact a quorum."""
 
 
 class Found(msgspec.Struct, frozen=True):
-    """The results of one phase: appends by workload, and reads by leader or follower."""
+    """The results of one phase. `appends` is keyed by workload name, and `reads` by the member's role."""
 
     appends: dict[str, Done]
     reads: dict[Side, Reads]
@@ -120,7 +123,7 @@ class Peer:
             awaited.set_result(None)
 
     async def round_trip(self) -> float:
-        """The seconds until the pong arrives. Raises ConnectionError if there is no connection."""
+        """Ping the peer and return the seconds until the pong. Raises ConnectionError if there is no connection."""
         link = self._dialler.control
         if link is None or not link.ready:
             raise ConnectionError(f"there is no connection to {self._dialler.node_id}")
@@ -161,7 +164,7 @@ def appends_row(shape: Shape, found: list[Done]) -> Row:
 
 
 def reads_row(side: Side, found: list[Reads]) -> Row:
-    """The result row for the leader or a follower: the p50, compared with the round trip in the same phase."""
+    """Build the row that compares the median read latency on `side` with the median round trip to a peer."""
     places = "on the leader" if side == "leader" else "on a follower"
     trips = Spread.of(one.p50_s / one.trip_s for one in found)
     must = SIDES[side]
@@ -281,7 +284,7 @@ def _leader(member: ClusterNode) -> str | None:
 
 
 async def _transfer(member: ClusterNode, places: list[Place], leader: str, wanted: str) -> None:
-    """Attempt one transfer. It may fail, because the leader may have changed."""
+    """Try once to transfer the leadership to `wanted`. Failure is ignored, because the leader may have changed."""
     import aiohttp
 
     from shoal.errors import ShoalError

@@ -1,8 +1,8 @@
 """A three-node etcd cluster on loopback, using Debian's `etcd-server` and the asyncio client `aetcd`.
 
-`aetcd` derives from `etcd3`, which dates from 2020 and cannot be imported with current versions of protobuf.
+`aetcd` derives from the client `etcd3`. `etcd3` itself dates from 2020 and fails to import with current protobuf.
 
-Each append is a transaction that requires the key to be new, which corresponds to an expected version in
+Each append is a transaction that requires its key to be new. That condition corresponds to an expected version in
 shoal. By default, etcd syncs a member's log before that member counts towards the majority.
 """
 

@@ -27,7 +27,10 @@ _STREAM: Final = "bench"
 _READY_S: Final = 20.0
 _PAUSE_S: Final = 0.1
 _STILL_IN_PROCESS: Final = 10164
-"""The error code while the server still processes the subject's last, acknowledged message. The append is retried."""
+"""The error code that NATS returns while it is still processing the previous message on the same subject.
+
+NATS can return this code even after acknowledging that message. The append is then retried.
+"""
 _EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
 
 

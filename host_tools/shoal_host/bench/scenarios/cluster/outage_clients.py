@@ -36,32 +36,32 @@ class AckLog:
         self.errors: list[str] = []
 
     def first_after(self, start: float) -> float | None:
-        """The seconds from `start` until an append that began later was acknowledged, or None if none was."""
+        """Return the seconds from `start` to the first ack of an append that began at or after `start`, or None."""
         found = [ack.ended for acks in self.acks for ack in acks if ack.began >= start]
         return min(found) - start if found else None
 
     def longest_silence(self, start: float, end: float) -> float:
-        """The longest time in the range during which some client received no acknowledgement."""
+        """Return the longest time that any single client went without an acknowledgement between `start` and `end`."""
         return max(silence([ack.ended for ack in acks], start, end) for acks in self.acks)
 
     def longest_outage(self, start: float, end: float) -> float:
-        """The longest time in the range during which no client received an acknowledgement."""
+        """Return the longest time between `start` and `end` in which no client at all received an acknowledgement."""
         return silence(sorted(ack.ended for acks in self.acks for ack in acks), start, end)
 
     def acknowledged(self, start: float, end: float) -> int:
-        """The number of acknowledgements in the range."""
+        """Return the number of appends that were acknowledged between `start` and `end`."""
         return sum(start < ack.ended < end for acks in self.acks for ack in acks)
 
 
 def silence(timestamps: Sequence[float], start: float, end: float) -> float:
-    """The longest gap between sorted timestamps in the range, including the gaps at both ends."""
+    """Return the longest interval between `start` and `end` that contains none of the sorted `timestamps`."""
     inside = [start, *(timestamp for timestamp in timestamps if start < timestamp < end), end]
     return max(later - earlier for earlier, later in pairwise(inside))
 
 
 @asynccontextmanager
 async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator[AckLog]:
-    """Run appending clients for the duration of the block. Each knows all nodes and starts at a different one."""
+    """Run `count` appending clients during the `with` block. Each client tries the nodes in a rotated order."""
     import shoal
 
     ack_log = AckLog(count)
@@ -85,7 +85,10 @@ async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator
 async def _append(
     store: RemoteStore, stream_id: str, ack_log: AckLog, number: int, stop: asyncio.Event
 ) -> None:
-    """Append single events. After an error the version is unknown, so the client continues on a new stream."""
+    """Append single events until `stop` is set.
+
+    After an error the stream's version is unknown, so the client continues on a new stream.
+    """
     append, turn = writer(store, stream_id), 0
     while not stop.is_set():
         began = time.monotonic()
@@ -101,7 +104,7 @@ async def _append(
 
 
 async def until(holds: Callable[[], bool], within_s: float) -> bool:
-    """Wait until `holds` returns true, and return whether that happened in time."""
+    """Poll until `holds()` is true. Return False if it is still false after `within_s`."""
     end = time.monotonic() + within_s
     while not holds():
         if time.monotonic() > end:

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 CLIENTS: Final = 6
 _PAUSE_S: Final = 1.5
-"""The pause between trials, in which the restored node catches up."""
+"""The pause between trials, which lets the restarted or resumed node catch up."""
 _LIMIT_S: Final = 30.0
 _PAUSED_S: Final = 8.0
 
 
 async def killed(bench: Bench) -> list[Row]:
-    """Kill the leader, and measure the time until an append that began later is acknowledged."""
+    """Repeatedly kill the leader, and measure the time until an append sent after the kill is acknowledged."""
     took: list[float] = []
     directory = bench.fresh("killed")
     places = await shoal_nodes.places(directory)
@@ -101,7 +101,7 @@ async def _leader(cluster: LocalCluster) -> int:
 
 
 async def _first_after(ack_log: AckLog, fault_at: float) -> float:
-    """The seconds until an append that began after `fault_at` is acknowledged, or `_LIMIT_S` if none is."""
+    """Return the seconds from `fault_at` to the first ack of a later append, or `_LIMIT_S` on a timeout."""
     await until(lambda: ack_log.first_after(fault_at) is not None, _LIMIT_S)
     first = ack_log.first_after(fault_at)
     return _LIMIT_S if first is None else first

@@ -1,4 +1,4 @@
-"""A three-node `shoald` cluster on loopback, with loads over plain HTTP and through `shoal.connect`."""
+"""Runs a three-node `shoald` cluster on loopback, and generates load on it through `shoal.connect`."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ if TYPE_CHECKING:
 
 
 async def places(directory: Path) -> list[Place]:
-    """Lay out three nodes below `directory`."""
+    """Choose free ports, and directories below `directory`, for three nodes."""
     return await asyncio.to_thread(places_on_free_ports, directory, ("n1", "n2", "n3"))
 
 
 @asynccontextmanager
 async def running_cluster(layout: list[Place]) -> AsyncIterator[LocalCluster]:
-    """Run the nodes for the duration of the block, which starts once they have a leader. Raises JobFailed."""
+    """Start the nodes, wait for a leader, and stop the nodes when the `with` block ends. Raises JobFailed."""
     from shoal_host.local.cluster import LocalCluster
 
     running = LocalCluster(layout, discard)
@@ -62,7 +62,7 @@ async def run_connect(urls: list[str], clients: int, seconds: float, prefix: str
 
 
 def writer(store: RemoteStore, stream_id: str, on_ack: Callable[[], None] | None = None) -> Append:
-    """Returns a function that appends one event, expecting the version from the previous response."""
+    """Return a function that appends one event, with the previous append's result as the expected version."""
     numbers, version = count(), NO_STREAM
 
     async def append() -> None:
