@@ -17,7 +17,10 @@ class AllStats(msgspec.Struct, frozen=True):
 
 
 class Attended(msgspec.Struct, frozen=True):
-    """`active` is the consumer that currently gets the events if the strategy is `single`, and otherwise null."""
+    """The response that names a subscription's active consumer.
+
+    With the `single` strategy, `active` is the consumer that currently receives the events. Otherwise it is null.
+    """
 
     active: str | None
 

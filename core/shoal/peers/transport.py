@@ -50,10 +50,10 @@ class Timekeeper(Protocol):
     """Exchanges the time with other nodes. shoal.node.shared_clock implements it."""
 
     def time_message(self) -> TimeMessage:
-        """The time to send to other nodes."""
+        """Return this node's time, to send to other nodes."""
 
     def receive(self, node_id: str, message: TimeMessage, trip_ms: int) -> None:
-        """Handle the time from another node, and the round-trip time of the ping that requested it."""
+        """Handle another node's time. `trip_ms` is the round-trip time of the ping that requested it."""
 
 
 class PeerTransport:
@@ -109,7 +109,7 @@ class PeerTransport:
         self._probing: set[asyncio.Task[None]] = set()
         self._leaving: set[asyncio.Task[None]] = set()
         self.mistaken: dict[str, str] = {}
-        """Advice for each probed address that is not a peer port. It is empty if the right port is unknown."""
+        """Maps each probed address that is not a peer port to advice for the operator, or to "" if there is none."""
         self._logged: set[tuple[str, str]] = set()
         self.ticks = 0
         self._acceptor = Acceptor(
@@ -135,7 +135,7 @@ class PeerTransport:
         return await self._acceptor.listen(address)
 
     def dial(self, peers: Mapping[str, Sequence[str]]) -> None:
-        """Keep connections to these nodes (id: addresses), and to no others."""
+        """Stay connected to exactly the nodes in `peers`, which maps each node id to its addresses."""
         wanted = {
             node_id: tuple(where) for node_id, where in peers.items() if node_id != self._identity.node_id
         }
@@ -150,15 +150,15 @@ class PeerTransport:
                 self._diallers[node_id] = self._dialler(node_id, addresses)
 
     def probe(self, addresses: Sequence[str]) -> None:
-        """Discover the nodes at these addresses and report them to `seen`.
+        """Discover the nodes at `addresses` and report them to the `seen` callback.
 
-        Each address is probed at most once a second, and at most eight at a time.
+        Each address is probed at most once a second. At most eight probes run at a time.
         """
         now_ms = self._clock.monotonic_ms()
         if len(self._probed_ms) > _REMEMBERED_MAX:
             self._probed_ms = {each: at for each, at in self._probed_ms.items() if each in addresses}
         never = -PROBE_PAUSE_MS
-        # Start with the longest wait, so that unresponsive addresses do not starve the others.
+        # Probe the least recently probed addresses first, so that unresponsive ones do not starve the others.
         for address in sorted(addresses, key=lambda each: self._probed_ms.get(each, never)):
             due = now_ms - self._probed_ms.get(address, never) >= PROBE_PAUSE_MS
             if due and len(self._probing) < PROBES_MAX:
@@ -183,20 +183,23 @@ class PeerTransport:
         return dialler is not None and dialler.control is not None and dialler.control.ready
 
     def responds(self, node_id: str) -> bool:
-        """Whether the node is this one, or is connected and has sent something recently."""
+        """Return whether `node_id` is the local node, or a connected peer that has sent something recently."""
         dialler = self._diallers.get(node_id)
         return node_id == self._identity.node_id if dialler is None else dialler.responds()
 
     def is_connected_from(self, node_id: str) -> bool:
-        """Whether the node has a connection to this one.
+        """Return whether the peer `node_id` has an incoming connection to the local node.
 
-        If so it is running, even if this node cannot connect to it.
+        Such a connection proves that the peer is running, even if the local node cannot dial it.
         """
         peers = (link.peer for link in self._links if link.ready and not link.dialled)
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
-        """The tick of the last message from another process of the node, and its address; None if none is connected."""
+        """Look for a second connected process that uses the same node id as `seen`.
+
+        Returns the tick of that process's latest message and its address, or None if there is no such process.
+        """
         found = [
             (self.ticks - link.silent_ticks, link.address)
             for link in self._links
@@ -223,7 +226,10 @@ class PeerTransport:
         return self._identity.http
 
     def vouches(self, node_id: str, certificate: bytes | None) -> bool:
-        """Whether a certificate (DER) belongs to this peer and has a valid key. TLS has already verified its issuer."""
+        """Return whether `certificate` (DER) belongs to the peer `node_id` and its key is still trusted.
+
+        TLS has already verified the issuer.
+        """
         known = self._known.get(node_id)
         if known is None or certificate is None:
             return False
@@ -252,7 +258,7 @@ class PeerTransport:
                 link.end()
 
     def reload(self, identity: TlsIdentity) -> None:
-        """Use a new key and certificate for new connections. Raises ConfigError if they belong to another node."""
+        """Use `identity` for new connections. Raises ConfigError if it belongs to another node."""
         if (identity.cluster_id, identity.node_id) != (self.cluster_id, self._identity.node_id):
             raise ConfigError(
                 "identity", f"it is of node {identity.node_id}, not of this one: restart for that"
@@ -284,7 +290,7 @@ class PeerTransport:
     def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
         if peer.hello.node_id == self._identity.node_id:
             if peer.hello.life.run == self._hello().life.run:
-                link.end()  # this node has called itself
+                link.end()  # this node has dialled its own address
                 return None
             self._duplicate(peer)
             return Refusal(SAME_NAME, "it has the name of this node: give one of the two another node id")
@@ -303,7 +309,7 @@ class PeerTransport:
 
     def link_ready(self, link: Link) -> None:
         self._acceptor.proven(link)
-        if link.dialled:  # the peer logs its own connections, and some of them are only probes
+        if link.dialled:  # incoming connections may be mere probes, and the dialling peer logs them
             self._log_once(link, logging.INFO, f"connected to {_node_id(link)} at {link.address}")
 
     def link_data_received(self, link: Link) -> None:
@@ -326,7 +332,7 @@ class PeerTransport:
         if protocol == HTTP:
             known = self._known.get(_node_id(link))
             if known is None or link.subject is None or known.key_hash != link.subject.key_hash:
-                return None  # a key is valid only after its owner has sent a hello with it
+                return None  # a key is accepted for HTTP only after the peer has sent a hello with that key
             peer = PeerSeen(known.hello, link.subject.key_hash, link.address)
             if self._refusal(peer) is not None:
                 return None

@@ -22,7 +22,7 @@ class _Alive(msgspec.Struct, frozen=True):
 
 
 async def http_port_advice(address: str) -> str:
-    """Advice on the right address if `HOST:PORT` serves HTTP or HTTPS, otherwise empty. Raises ValueError."""
+    """Return advice on which address to use if `address` serves HTTP or HTTPS, or else "". Raises ValueError."""
     host, port = split_address(address)
     for tls in (None, _any_certificate()):
         try:

@@ -7,7 +7,7 @@ from shoal.raft.messages import AskVote, TimeoutNow, Vote
 from shoal.raft.state import State
 
 LOST_MS = 100
-"""How soon a member may campaign, at random, after the leader's process is known to be gone."""
+"""The maximum random delay before a member campaigns, once it knows that the leader's process has ended."""
 
 
 class Election:
@@ -81,12 +81,15 @@ class Election:
     # -- voting ----------------------------------------------------------------------------------
 
     def ignores_candidate(self, ask: AskVote) -> bool:
-        """Whether a leader is active, in which case a candidate must not even raise the term (thesis 4.2.3)."""
+        """Return whether to ignore a vote request, and its higher term, because a leader is active (thesis 4.2.3)."""
         state = self._state
         return not ask.transfer and (state.has_recent_leader or state.role == "leader")
 
     def on_ask_vote(self, sender: str, ask: AskVote) -> None:
-        """Grant or refuse a vote. The caller has already adopted a higher term, unless this is a pre-vote."""
+        """Grant or refuse a vote.
+
+        If the request has a higher term, the caller has already adopted that term, except for a pre-vote.
+        """
         state = self._state
         sound = (
             ask.term >= state.term

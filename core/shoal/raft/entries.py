@@ -28,11 +28,13 @@ encode_configuration = msgspec.msgpack.encode
 class LogStart(msgspec.Struct):
     """The state of the log at startup, as read from the journal.
 
-    `terms` holds (first index, term) for each run of equal terms from `first_index` on. `configurations`
-    holds (index, configuration), starting with the one in force at `applied`. `entries` are the latest
-    entries, without gaps. `applied` is the last entry in the databases, which is known to be committed.
-    Without a state machine it is the last entry dropped from the journal, and `entries` need not follow it
-    directly.
+    `terms` lists (first index, term) for each run of entries with the same term, starting at `first_index`.
+    `configurations` lists (index, configuration) pairs, starting with the configuration in force at `applied`.
+    `entries` are the latest entries, without gaps.
+
+    `applied` is the index of the last entry applied to the databases, so that entry is known to be committed. On a node
+    without a state machine, `applied` is the last index dropped from the journal, and there may be a gap between
+    `applied` and `entries`.
     """
 
     first_index: int = 1
@@ -77,7 +79,10 @@ class LogView:
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def last_of_term_at_most(self, index: int, term: int) -> int:
-        """The last entry at or below `index` whose term is at most `term`. A conflict can only begin after it."""
+        """Return the highest index at or before `index` whose term is at most `term`.
+
+        This is the last index at which the log may still match a log that has `term` at `index`.
+        """
         index = min(index, self.last_index)
         while index >= self.first_index:
             run = bisect_right(self._starts, index) - 1
@@ -87,7 +92,7 @@ class LogView:
         return index
 
     def is_no_newer_than(self, last_index: int, last_term: int) -> bool:
-        """Whether another log is at least as up to date as this one (paper, 5.4.1)."""
+        """Return whether a log ending at (`last_index`, `last_term`) is at least as up to date as ours (5.4.1)."""
         return (last_term, last_index) >= (self.last_term, self.last_index)
 
     @property
@@ -108,11 +113,14 @@ class LogView:
 
     @property
     def cached_from(self) -> int:
-        """The first entry that is in memory."""
+        """The index of the first entry that is cached in memory."""
         return self.last_index - len(self._entries) + 1
 
     def from_index(self, index: int, max_bytes: int = MESSAGE_BYTES) -> list[Entry] | None:
-        """Entries from `index` on, within the byte limit but at least one. None if they are only in the journal."""
+        """Return the entries from `index` on, or None if the entry at `index` is no longer cached.
+
+        The result is limited to `max_bytes`, but its first entry is included whatever its size.
+        """
         skipped = index - self.cached_from
         if skipped < 0:
             return None
@@ -162,7 +170,7 @@ class LogView:
     def _truncate(self, index: int) -> None:
         if index <= self.commit:
             raise ProtocolViolation(f"entry {index} would be replaced, but {self.commit} are committed")
-        # A node that applies nothing may have cached only entries after `index`.
+        # On a node without a state machine, the cache may begin after `index`.
         kept = max(0, index - self.cached_from)
         self._bytes -= sum(len(entry.data) for entry in self._entries[kept:])
         del self._entries[kept:]
@@ -187,16 +195,16 @@ class LogView:
         return unsaved
 
     def saved(self, entries: Sequence[Entry]) -> None:
-        """Mark the entries given to the driver as durable, except those replaced in the meantime."""
+        """Mark `entries` as durable, except any that a leader replaced while the driver was persisting them."""
         for entry in reversed(entries):
             if self.term_at(entry.index) == entry.term:
                 self.durable = max(self.durable, entry.index)
                 return
 
     def take_committed(self, everywhere: int) -> list[Entry]:
-        """Take the entries that are committed and locally durable and have not been taken yet.
+        """Return the next entries to apply: those that are committed, locally durable and not returned before.
 
-        Every member holds the entries up to `everywhere`, so they will not be requested again.
+        Entries up to index `everywhere` may be evicted from the cache, because every member already stores them.
         """
         through = min(self.commit, self.durable)
         if through <= self.handed:
@@ -208,7 +216,10 @@ class LogView:
         return entries
 
     def _trim(self, everywhere: int) -> None:
-        """Evict applied, durable entries from the cache if every member has them or the cache is too large."""
+        """Evict entries that are applied and durable from the cache.
+
+        Entries up to index `everywhere` are always evicted. Later ones are evicted only if the cache is too large.
+        """
         through = min(self.handed, self.durable, self._to_disk)
         most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
         dropped, index = 0, self.cached_from

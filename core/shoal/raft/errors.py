@@ -8,7 +8,7 @@ class ProtocolViolation(AssertionError):
 
 
 class NotLeader(Exception):
-    """Only the leader can perform this operation, so nothing was done. `leader` is its id, or None if unknown."""
+    """The operation was refused because only the leader can perform it. `leader` is the leader's id, if known."""
 
     def __init__(self, leader: str | None, reason: str) -> None:
         super().__init__(reason)

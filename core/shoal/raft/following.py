@@ -8,7 +8,7 @@ from shoal.raft.state import State
 
 
 class Following:
-    """Handles the leader's messages. It acknowledges only entries that are both verified *and* durable."""
+    """Handles the leader's messages. An entry is acknowledged only once it matches the leader's log and is durable."""
 
     def __init__(self, state: State) -> None:
         self._state = state
@@ -16,12 +16,12 @@ class Following:
         self._verified_term = 0
         self._read_round = 0
         self._acknowledgement_due = False
-        """Whether entries from the leader are verified but not durable yet."""
+        """Whether some entries match the leader's log but cannot be acknowledged until they are durable."""
         self.behind: str | None = None
         self.announced_commit = 0
         """The commit index that the leader announced. This node may not have all entries up to it."""
         self.everywhere = 0
-        """The last entry that every member with a state machine holds, according to the leader."""
+        """The highest index that all members with a state machine have stored, according to the leader."""
 
     def on_append(self, sender: str, append: Append) -> None:
         """Handle entries or a heartbeat from the leader of the current term."""
@@ -32,7 +32,7 @@ class Following:
         self.announced_commit = append.commit
         prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
         unknown = log.first_index - 1 - prev_index
-        if unknown > 0:  # these entries are committed and were dropped from the log
+        if unknown > 0:  # the message starts with committed entries that this log has already dropped
             prev_index, prev_term = log.first_index - 1, log.term_at(log.first_index - 1) or 0
             entries = entries[unknown:]
         if log.term_at(prev_index) != prev_term:
@@ -43,7 +43,7 @@ class Following:
             self._reject(sender, prev_index, prev_term)
             return
         log.merge(prev_index, entries)
-        # A leader has all committed entries (5.4.3).
+        # Committed entries need no check, because every leader has all of them (paper 5.4.3).
         verified = max(prev_index + len(entries), log.commit)
         if self._verified_term != state.term:
             self._verified, self._verified_term = 0, state.term
@@ -69,14 +69,17 @@ class Following:
         self.behind = None
 
     def _reject(self, sender: str, prev_index: int, prev_term: int) -> None:
-        """Reject entries, with a hint at where the logs may agree so that the leader can skip whole terms (5.3)."""
+        """Reject an `Append` whose previous entry does not match this log (paper 5.3).
+
+        The response hints at the last index where the logs may agree, so that the leader can skip whole terms.
+        """
         log = self._state.log
         below = prev_index - 1 if prev_index <= log.last_index else log.last_index
         hint = max(log.commit, log.last_of_term_at_most(below, prev_term))
         self._respond(sender, 0, prev_index, hint)
 
     def on_behind(self, sender: str, behind: Behind) -> None:
-        """Handle the message that the leader no longer has the entries that this node needs next."""
+        """Handle a `Behind` message: the leader has dropped the entries that this node needs next."""
         self._accept_leader(sender, behind.timeout_ms)
         self._read_round = behind.read_round
         self.announced_commit = max(self.announced_commit, behind.first_index)

@@ -1,11 +1,12 @@
-"""The history of a Raft group, which determines whether two positions can be compared.
+"""Identifies the history of a Raft group. Event positions are comparable only within one history.
 
-A restored backup or a recovered cluster may lack acknowledged events and reuses their positions. Both
-therefore begin a new history by adding a random mark to the configuration.
+A cluster that is restored from a backup or recovered may have lost acknowledged events, and it assigns their positions
+to new events. Restore and recovery therefore begin a new history, by adding a random mark to the configuration.
 
-The mark is stored among the retired keys, as 8 bytes that begin with four zeros. A separate field would be
-clearer, but the first release drops unknown fields when it changes the configuration, and recomputes a
-journal segment's checksum from the header fields that it has read. It preserves retired keys unchanged.
+The mark is stored among the retired keys, as 8 bytes that begin with four zeros. A separate field would be clearer, but
+shoal's first release cannot preserve one. That release drops unknown fields when it changes the configuration. It also
+recomputes a journal segment's checksum from only the header fields that it has read. It does preserve retired keys
+unchanged.
 """
 
 from __future__ import annotations
@@ -25,17 +26,20 @@ MARK_BYTES: Final = KEY_PREFIX_BYTES - len(_LEAD)
 
 
 def prefixes(retired: bytes) -> list[bytes]:
-    """The entries of `Configuration.retired_keys`."""
+    """Split `Configuration.retired_keys` into its 8-byte entries."""
     return [retired[at : at + KEY_PREFIX_BYTES] for at in range(0, len(retired), KEY_PREFIX_BYTES)]
 
 
 def is_mark(prefix: bytes) -> bool:
-    """Whether an entry of `retired_keys` is a history mark. One real key in 4 billion looks like one."""
+    """Return whether an entry of `retired_keys` is a history mark.
+
+    A real key's hash is mistaken for a mark with a probability of 1 in 4 billion.
+    """
     return prefix.startswith(_LEAD)
 
 
 def with_new_history(configuration: Configuration, random_bytes: bytes) -> Configuration:
-    """The configuration with its history mark replaced by a new one of `MARK_BYTES` random bytes."""
+    """Return `configuration` with a new history mark, made from `random_bytes`, in place of any old mark."""
     if len(random_bytes) != MARK_BYTES:
         raise ValueError(f"a mark has {MARK_BYTES} random bytes, not {len(random_bytes)}")
     keys = [prefix for prefix in prefixes(configuration.retired_keys) if not is_mark(prefix)]
@@ -43,10 +47,10 @@ def with_new_history(configuration: Configuration, random_bytes: bytes) -> Confi
 
 
 def history_id(configuration: Configuration, cluster_id: str, created_index: int) -> str:
-    """The id of one store's history, 16 hexadecimal digits, the same on every member.
+    """Return the id of a store's history: 16 hexadecimal digits that are the same on every member.
 
-    `created_index` is the entry that created the store: a store that was dropped and created again under the same name
-    counts its positions from 1 again.
+    `created_index` is the index of the entry that created the store. It is part of the id because positions restart at
+    1 when a store is dropped and created again under the same name.
     """
     return _id_of(configuration.retired_keys, cluster_id, created_index)
 

@@ -35,11 +35,13 @@ class HardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A member, identified by id and incarnation, so that a node with erased data counts as a different node.
+    """A Raft member, identified by its node id and the incarnation of its data directory.
 
-    `key_hash` is the SHA-256 of its public key (DER). Peers reach it at `addresses` (`HOST:PORT`), and
-    clients at `url`. A learner has `voter` false and is promoted when it has caught up, unless
-    `stays_learner` is set. A witness votes and keeps entries but has no state machine.
+    A node whose data was erased has a new incarnation, and so is a different member.
+
+    `key_hash` is the SHA-256 of the member's public key (DER). Peers reach the member at `addresses` (`HOST:PORT`), and
+    clients at `url`. A learner has `voter` false and is promoted when it has caught up, unless `stays_learner` is set.
+    A witness votes and keeps entries but has no state machine.
     """
 
     node_id: str
@@ -53,14 +55,18 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The members, and the feature level that all of them support. Entries of a higher level may not be proposed."""
+    """The cluster's members, and the feature level that all of them support.
+
+    An entry that needs a higher feature level may not be proposed.
+    """
 
     members: tuple[Member, ...] = ()
     feature_level: int = 1
     retired_keys: bytes = b""
-    """The 8-byte hash prefixes of replaced keys and of former members' keys, which are never admitted again.
+    """The concatenated 8-byte hash prefixes of keys that are never accepted again.
 
-    One of them may be the group's history mark instead of a key (shoal.raft.history).
+    A key is retired when it is replaced or its member is removed. One prefix may be the group's history mark instead
+    (see shoal.raft.history).
     """
 
     @property
@@ -76,5 +82,5 @@ def level_at(configurations: Sequence[tuple[int, Configuration]], index: int) ->
 
 
 def feature_level_of(configuration: bytes) -> int:
-    """The feature level that a configuration entry puts in force."""
+    """Return the feature level of an encoded configuration entry."""
     return msgspec.msgpack.decode(configuration, type=Configuration).feature_level

@@ -17,11 +17,11 @@ from shoal.raft.log import Configuration, Member
 
 MEMBERS_MAX = 9
 RETIRED_MAX: Final = 128
-"""How many retired keys are remembered, across all current and former members."""
+"""The maximum number of retired keys that a configuration lists, for all current and former members together."""
 
 
 def check_change(before: Configuration, after: Configuration) -> None:
-    """Raises ChangeRefused if more than one voter is added or removed, or if no voter remains."""
+    """Raise ChangeRefused if the change is invalid, for example if it changes two voters or leaves none."""
     if after.feature_level < before.feature_level:
         raise ChangeRefused("the feature level cannot be lowered: the log may hold entries that need it")
     ids = [member.node_id for member in after.members]
@@ -40,7 +40,7 @@ def check_change(before: Configuration, after: Configuration) -> None:
 
 
 def with_learner(before: Configuration, learner: Member) -> Configuration:
-    """The configuration with a learner added. Raises ChangeRefused if the id is already in use."""
+    """Return the configuration with `learner` added. Raises ChangeRefused if its node id is already in use."""
     found = next((m for m in before.members if m.node_id == learner.node_id), None)
     if found is not None:
         state = (
@@ -63,14 +63,17 @@ def with_voter(before: Configuration, node_id: str) -> Configuration:
 
 
 def with_learner_again(before: Configuration, node_id: str) -> Configuration:
-    """Demote a voter that has lost entries to a learner until it has caught up. Raises ChangeRefused."""
+    """Return the configuration with a voter demoted to learner. Raises ChangeRefused.
+
+    This is for a voter that has lost log entries, which must not vote until it has caught up.
+    """
     _require(before, node_id)
     members = (structs.replace(m, voter=m.voter and m.node_id != node_id) for m in before.members)
     return structs.replace(before, members=tuple(members))
 
 
 def without(before: Configuration, node_id: str) -> Configuration:
-    """The configuration without a member. Raises ChangeRefused."""
+    """Return the configuration with the member `node_id` removed. Raises ChangeRefused."""
     _require(before, node_id)
     return structs.replace(before, members=tuple(m for m in before.members if m.node_id != node_id))
 
@@ -109,13 +112,13 @@ def has_quorum(configuration: Configuration, node_ids: Collection[str]) -> bool:
 
 
 def matched_by_quorum(configuration: Configuration, matched: Mapping[str, int]) -> int:
-    """The highest index that more than half of the voters hold, or 0 if there are no voters."""
+    """Return the highest index that a majority of the voters have reached, or 0 if there are no voters."""
     held = sorted((matched.get(node_id, 0) for node_id in voters(configuration)), reverse=True)
     return held[configuration.quorum - 1] if held else 0
 
 
 def holds_key(member: Member, key_hash: bytes) -> bool:
-    """Whether a member may use this key: it is the one in the configuration, or none is recorded yet."""
+    """Return whether `key_hash` is the member's recorded key. Any key is accepted if none is recorded yet."""
     return member.key_hash in {b"", key_hash}
 
 
@@ -125,9 +128,10 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
-    """The new configuration, with every key retired that only the old one used. A key in use is never retired.
+    """Return `after`, with the keys that are no longer in use since `before` added to its retired keys.
 
-    The history mark is always kept, even when the list of retired keys is full.
+    A key that a member of `after` uses is never retired. The history mark is always kept, even when the list of retired
+    keys is full.
     """
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}

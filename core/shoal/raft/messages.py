@@ -24,10 +24,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class AskVote(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """RequestVote: a candidate asks for a vote in `term`, or with `pre` for a pre-vote (thesis 9.6).
+    """RequestVote: a candidate asks for a vote in `term`, or for a pre-vote if `pre` is set (thesis 9.6).
 
-    `incarnation` is the voter's according to the candidate's configuration, because a voter with erased data
-    is a different node. `transfer` means that the leader itself requested this election (thesis 3.10).
+    `incarnation` is the recipient's incarnation as listed in the candidate's configuration. A recipient whose data was
+    erased has a different incarnation and must not vote. `transfer` means that the leader itself requested this
+    election (thesis 3.10).
     """
 
     term: int
@@ -39,7 +40,7 @@ class AskVote(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The reply to `AskVote`. A granted pre-vote carries the requested term, any other reply the voter's term."""
+    """The response to `AskVote`. `term` is the voter's term, except that a granted pre-vote echoes the request's."""
 
     term: int
     granted: bool
@@ -49,8 +50,9 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """AppendEntries: the entries after (`prev_index`, `prev_term`), or none for a heartbeat (paper, figure 2).
 
-    `read_round` numbers the rounds in which the leader confirms its leadership. `timeout_ms` is the election
-    timeout to use. `everywhere` is the last entry that every member with a state machine holds.
+    `read_round` is the number of the latest heartbeat round in which the leader confirms its leadership for reads.
+    `timeout_ms` is the election timeout to use. `everywhere` is the highest index that all members with a state machine
+    have stored.
     """
 
     term: int
@@ -64,11 +66,14 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """The reply to `Append`: the sender's log matches the leader's *and is durable* up to `matched`.
+    """The response to `Append`: the sender's log matches the leader's *and is durable* up to `matched`.
 
     `rejected` is the `prev_index` that did not match, or 0. After a rejection, (`hint_index`, `hint_term`) is the last
-    entry at which the logs may agree. `preferred_timeout_ms` is the election timeout that the sender's disk and links
-    need. `incarnation` is the sender's: a node with erased data has forgotten its term, so its replies do not count.
+    entry at which the logs may agree. `preferred_timeout_ms` is the election timeout that the sender needs, given its
+    disk and network latency.
+
+    `incarnation` is the sender's incarnation. The leader uses it to ignore a node whose data was erased, because such a
+    node has forgotten its term.
     """
 
     term: int
@@ -82,9 +87,9 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
 
 
 class Behind(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """A heartbeat for a member that must fetch a Raft snapshot, because the leader no longer has the entries it needs.
+    """A heartbeat that tells a member to fetch a Raft snapshot, because it needs entries that the leader dropped.
 
-    The log begins at `first_index`; the entry before had `previous_term`.
+    The leader's log begins at `first_index`. `previous_term` is the term of the entry before that index.
     """
 
     term: int
@@ -95,9 +100,10 @@ class Behind(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class AskRead(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """A follower asks for the read index. With `confirmed`, a quorum must confirm the leader (thesis 6.4).
+    """A follower's request for the read index (thesis 6.4).
 
-    `incarnation` is the sender's, as in `Appended`.
+    If `confirmed` is set, a quorum must first confirm that the recipient is still the leader. `incarnation` is the
+    sender's incarnation, as in `Appended`.
     """
 
     term: int
@@ -107,7 +113,7 @@ class AskRead(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """The reply to `AskRead`: the read index, or -1 if the sender cannot provide one."""
+    """The response to `AskRead`: the read index, or -1 if the sender cannot provide one."""
 
     term: int
     read_id: int
@@ -124,7 +130,7 @@ Message = AskVote | Vote | Append | Appended | Behind | AskRead | ReadAt | Timeo
 
 
 class ReadState(msgspec.Struct, frozen=True, gc=False):
-    """The result of a read request: serve the read once `index` is applied. With -1, the read cannot be served now."""
+    """The result of a read request: serve the read once `index` is applied. An `index` of -1 means failure."""
 
     read_id: int
     index: int
@@ -148,7 +154,7 @@ class Ready(msgspec.Struct):
     committed: list[Entry]
     reads: list[ReadState]
     fetch: list[tuple[str, int]]
-    """(member, index) pairs: read entries from `index` on from the journal, and give them to `RaftNode.fetched`."""
+    """(member, index) pairs. For each, the driver reads the journal from `index` on and calls `RaftNode.fetched`."""
     behind: str | None
     """The leader from which this node must fetch a Raft snapshot."""
 

@@ -52,7 +52,7 @@ class RaftNode:
         self.rebuilding = False
         """Whether this node's databases are being copied from the leader.
 
-        It may not lead until the copy is complete.
+        The node may not lead until the copy is complete.
         """
         self._unadvanced: Ready | None = None
         self._persisting_since_ms = NEVER_MS
@@ -98,13 +98,14 @@ class RaftNode:
     def serves(self) -> bool:
         """Whether this node is a leader that can serve requests.
 
-        It must have a state machine, have given the driver all entries committed before its term, and not be about to
-        step down.
+        Such a leader has a state machine and is not transferring leadership. It has also given the driver all the
+        entries that were committed before its term.
         """
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        return leading.has_committed and self._state.log.handed >= leading.began  # a slow disk delays this
+        # `handed` lags on a slow disk
+        return leading.has_committed and self._state.log.handed >= leading.began
 
     @property
     def abstains(self) -> bool:
@@ -131,7 +132,7 @@ class RaftNode:
 
     @property
     def everywhere(self) -> int:
-        """The last entry that every member with a state machine holds, as far as this node knows."""
+        """The highest index that all members with a state machine have stored, as far as this node knows."""
         return self._following.everywhere if self._leading is None else self._leading.everywhere
 
     @property
@@ -145,7 +146,7 @@ class RaftNode:
         return max(self._state.log.commit, self._following.announced_commit)
 
     def followers(self) -> dict[str, tuple[int, int]]:
-        """On a leader, (match index, ms since last contact) for each other member. It is empty on other nodes."""
+        """Map each other member to (match index, ms since last contact). The result is empty except on a leader."""
         if self._leading is None:
             return {}
         now_ms = self._state.now_ms
@@ -155,7 +156,7 @@ class RaftNode:
         }
 
     def has_quorum(self) -> bool:
-        """Whether a leader has had recent contact with a quorum, or a follower with its leader."""
+        """Return whether this node has recently heard from a quorum (if it leads) or from the leader (if not)."""
         if self._leading is not None:
             return self._leading.has_quorum()
         return self._state.has_recent_leader
@@ -166,7 +167,7 @@ class RaftNode:
         return self._state.roster.is_alone
 
     def set_preferred_timeout(self, timeout_ms: int) -> None:
-        """Set the election timeout that this member's disk and links need."""
+        """Set the election timeout that this member needs, given its disk and network latency."""
         self._state.preferred_timeout_ms = min(max(timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
 
     # -- incoming messages -----------------------------------------------------------------------
@@ -183,7 +184,10 @@ class RaftNode:
         self._update()
 
     def _is_of_this_term(self, sender: str, message: Message) -> bool:
-        """Adopt a higher term or reply to a lower one (paper, 5.1). Returns whether to process the message."""
+        """Compare the message's term with ours, and return whether to process the message (paper, 5.1).
+
+        A higher term is normally adopted. A request with a lower term is answered with the current term.
+        """
         state = self._state
         if message.term > state.term:
             if isinstance(message, AskVote):
@@ -235,7 +239,7 @@ class RaftNode:
         self._state.follow(term, None)
 
     def _update(self) -> None:
-        """Apply the consequences of a state change, whatever caused it."""
+        """Bring the leader's state and the pending reads up to date after any change of role, term or configuration."""
         state = self._state
         if state.role == "leader" and self._leading is None:
             self._leading = Replication(state, self._round_confirmed)
@@ -261,7 +265,7 @@ class RaftNode:
             self._reads.resume(self._leading)
 
     def _step_down_if_removed(self, leading: Replication) -> None:
-        """A leader that is being removed steps down once its removal is committed (thesis 4.2.2)."""
+        """Step down if this leader is no longer a voter and the configuration is committed (thesis 4.2.2)."""
         state = self._state
         if not state.votes and state.log.configuration_index <= state.log.commit:
             target = leading.best_target()
@@ -270,7 +274,7 @@ class RaftNode:
             self._follow(state.term)
 
     def _transfer_if_stateless(self, leading: Replication) -> None:
-        """A leader without a state machine brings a full member up to date and transfers leadership to it."""
+        """If this leader has no state machine, start to transfer leadership to a voter that has one."""
         if self.stateless and leading.has_committed and leading.target is None:
             target = leading.best_target()
             if target is not None:
@@ -279,15 +283,16 @@ class RaftNode:
     # -- requests --------------------------------------------------------------------------------
 
     def propose(self, data: bytes, now_ms: int) -> int:
-        """Append a command and return its index, which together with the term identifies it. Raises NotLeader."""
+        """Append a command and return its index. Index and current term identify the entry. Raises NotLeader."""
         self._state.now_ms = now_ms
         return self._require_leading().propose(data)
 
     def propose_configuration(self, configuration: Configuration, now_ms: int) -> int:
-        """Propose a configuration and return the index of its entry. It takes effect at once (thesis 4.1).
+        """Propose a configuration, which takes effect at once (thesis 4.1), and return the index of its entry.
 
-        Raises NotLeader. Raises ChangeRefused while another change is in progress or no entry of this term is
-        committed. Without the second check, two leaders could each commit a change that the other does not know about.
+        Raises NotLeader. Raises ChangeRefused while another change is in progress, and also until an entry of this term
+        is committed. Without that last check, two leaders could each commit a change that the other does not know
+        about.
         """
         self._state.now_ms = now_ms
         leading = self._require_leading()
@@ -310,17 +315,20 @@ class RaftNode:
         return leading
 
     def read_index(self, read_id: int, now_ms: int, *, confirmed: bool = True) -> None:
-        """Request the index that must be applied before a read. A ReadState with this id delivers it.
+        """Request the index that must be applied before a read. The result arrives as a ReadState with `read_id`.
 
-        With `confirmed`, a quorum round makes the read linearizable. Otherwise the leader's commit index is
-        trusted.
+        If `confirmed` is set, a quorum first confirms the leader, which makes the read linearizable. Otherwise the
+        leader's commit index is used without confirmation.
         """
         self._state.now_ms = now_ms
         self._reads.ask(read_id, self._leading, confirmed=confirmed)
         self._update()
 
     def transfer(self, target: str | None, now_ms: int) -> str:
-        """Transfer leadership to `target` or the best candidate, and return its id. Raises NotLeader, ChangeRefused."""
+        """Transfer leadership to `target`, or to the best candidate if `target` is None.
+
+        Returns the id of the chosen member. Raises NotLeader, ChangeRefused.
+        """
         self._state.now_ms = now_ms
         leading = self._require_leading()
         chosen = target or leading.best_target()
@@ -354,7 +362,7 @@ class RaftNode:
             progress.resend()
 
     def fetched(self, node_id: str, entries: Sequence[Entry], now_ms: int) -> None:
-        """Supply the entries that `Ready.fetch` requested. The list is empty if the journal no longer has them."""
+        """Supply the entries that `Ready.fetch` requested. `entries` is empty if the journal has dropped them."""
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.fetched(node_id, entries)
@@ -368,11 +376,11 @@ class RaftNode:
     # -- time ------------------------------------------------------------------------------------
 
     def deadline_ms(self) -> int:
-        """The time at which to call `handle_deadline`. Any other call may change it."""
+        """Return the time at which to call `handle_deadline`. A call to any other method may change that time."""
         state = self._state
         if self._leading is None:
             return state.election_ms
-        # In these two cases the leader cannot react to a stalled disk.
+        # A stalled disk needs no deadline if this leader is the only voter or is already transferring leadership.
         if self.is_alone or self._leading.target is not None:
             return self._leading.deadline_ms
         return min(self._leading.deadline_ms, self._persisting_since_ms + state.timeout_ms)
@@ -416,19 +424,22 @@ class RaftNode:
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
-        """On a leader, send followers the commit index if no entries have carried it. Raft does not require this."""
+        """On a leader, send the commit index to followers that have not yet received it along with entries.
+
+        Raft does not require these extra messages.
+        """
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.announce_commit()
 
     def stalled(self, now_ms: int) -> bool:
-        """Whether one disk write has taken longer than an election timeout."""
+        """Return whether the disk write in progress has already taken an election timeout or longer."""
         return now_ms - self._persisting_since_ms >= self._state.timeout_ms
 
     # -- output ----------------------------------------------------------------------------------
 
     def ready(self) -> Ready | None:
-        """The next work for the driver, None when there is none. See Ready."""
+        """Return the next work for the driver, or None if there is none. See `Ready`."""
         state = self._state
         fetch: list[tuple[str, int]] = []
         if self._leading is not None:

@@ -23,7 +23,10 @@ class SendMode(Enum):
 
 
 class Progress:
-    """One member's progress. Its log matches ours durably up to `matched`, and `next_index` is sent next."""
+    """The replication progress of one member.
+
+    The member's log is durable and matches the leader's up to `matched`. `next_index` is the next entry to send.
+    """
 
     def __init__(self, next_index: int, now_ms: int) -> None:
         self.mode = SendMode.PROBE
@@ -33,7 +36,7 @@ class Progress:
         """Whether a probe is in flight, or entries for one are being fetched."""
         self.last_seen_ms = now_ms
         self.moved_ms = now_ms
-        """When `matched` last advanced, or entries were sent while none were in flight."""
+        """The time of the latest progress: `matched` advanced, or entries were sent into an empty pipeline."""
         self.preferred_timeout_ms = 0
         self.read_round = 0
         self.announced_commit = 0
@@ -65,7 +68,7 @@ class Progress:
         self.next_index = last_index + 1
 
     def match(self, index: int, now_ms: int) -> bool:
-        """Record that the member holds everything up to `index`. Returns whether `matched` advanced."""
+        """Record that the member's log matches up to `index`. Returns whether `matched` advanced."""
         self.probing = False
         while self._in_flight and self._in_flight[0][0] <= index:
             self._in_flight_bytes -= self._in_flight.popleft()[1]
@@ -87,7 +90,7 @@ class Progress:
         self._in_flight_bytes = 0
 
     def resend(self) -> None:
-        """Treat the entries in flight as lost. Send them again from the last index that is known to match, if any."""
+        """Treat the entries in flight as lost and return to probing, so that they are sent again."""
         self.probe(self.matched + 1 if self.mode is SendMode.REPLICATE else self.next_index)
 
     def fall_behind(self) -> None:

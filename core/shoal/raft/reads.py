@@ -1,8 +1,8 @@
-"""ReadIndex: reads see everything acknowledged before them, without a clock (thesis 6.4).
+"""ReadIndex: lets a read see every write acknowledged before it, without relying on clocks (thesis 6.4).
 
-The leader notes its commit index, has a quorum confirm its leadership, and responds with that index. Many
-reads share one round. A follower asks the leader for the index and serves the read once it has applied that
-far. The request itself confirms the leader, so no round is needed if the two form a quorum
+The leader notes its commit index, has a quorum confirm its leadership in a round of heartbeats, and responds with that
+index. Many reads share one round. A follower asks the leader for the index and serves the read once it has applied that
+index. The follower's request itself confirms the leader, so no round is needed if leader and follower form a quorum
 (docs/design/raft.md says why).
 """
 
@@ -25,12 +25,13 @@ class Reads:
         self._round_number = 0
         self._round_index = 0
         self._asked: dict[int, tuple[str, int, int]] = {}
-        """Requests sent to the leader, by the id in the message: (leader, read id, time sent)."""
-        self._next_id = state.random.getrandbits(62)  # replies from before a restart must match no read
+        """Maps the message id of each request in flight to the leader to (leader, read id, time sent)."""
+        # random, so responses from before a restart match no read
+        self._next_id = state.random.getrandbits(62)
         self.states: list[ReadState] = []
 
     def ask(self, read_id: int, leading: Replication | None, *, confirmed: bool) -> None:
-        """Start a read on this node. A ReadState with its id follows, immediately if there is no leader to ask."""
+        """Start a read on this node. The result is added to `states`, as an immediate failure if no leader is known."""
         state = self._state
         if leading is not None:
             self._take(state.own.node_id, read_id, leading, by_round=confirmed)
@@ -50,7 +51,10 @@ class Reads:
             self._take(sender, ask.read_id, leading, by_round=by_round)
 
     def _is_quorum(self, sender: str, ask: AskRead) -> bool:
-        """Whether this leader and a follower asking in this term form a quorum. Another incarnation does not count."""
+        """Return whether this leader and `sender` together form a quorum.
+
+        The result is False if the sender's incarnation differs from the one in the configuration.
+        """
         state, member = self._state, self._state.find(sender)
         if member is None or member.incarnation != ask.incarnation:
             return False
@@ -64,7 +68,7 @@ class Reads:
         self.resume(leading)
 
     def resume(self, leading: Replication) -> None:
-        """Complete the reads that the current round has confirmed, and start another round for newer ones."""
+        """Complete the reads that the current round has confirmed, and start a new round for the waiting reads."""
         if self._round and leading.confirmed_round >= self._round_number:
             served, self._round = self._round, []
             for member, read_id in served:
@@ -82,7 +86,7 @@ class Reads:
             self._state.send(member, ReadAt(self._state.term, read_id, index))
 
     def on_read_at(self, sender: str, response: ReadAt) -> bool:
-        """Handle a reply with a read index. Returns whether it came from the leader that was asked."""
+        """Handle a response with a read index. Returns whether it answers a pending request to `sender`."""
         if response.read_id in self._asked and self._asked[response.read_id][0] == sender:
             _, read_id, _ = self._asked.pop(response.read_id)
             self.states.append(ReadState(read_id, response.index))
@@ -90,7 +94,7 @@ class Reads:
         return False
 
     def expire(self) -> None:
-        """Fail the requests that are older than an election timeout, because the request or its response was lost."""
+        """Fail the requests that the leader has not answered within an election timeout, presuming a lost message."""
         limit_ms = self._state.now_ms - self._state.timeout_ms
         for wire_id, (_, read_id, asked_ms) in list(self._asked.items()):
             if asked_ms > limit_ms:  # the requests are ordered by time

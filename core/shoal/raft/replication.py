@@ -23,7 +23,10 @@ class Replication:
         self._confirmed = confirmed
         state.leader = state.own.node_id
         self.began = state.log.last_index + 1
-        """The index of this term's no-op entry. Earlier entries count as committed only once it is (5.4.2)."""
+        """The index of this term's no-op entry.
+
+        Entries of earlier terms are committed only together with it (5.4.2).
+        """
         self.progress: dict[str, Progress] = {}
         self.read_round = 0
         self.confirmed_round = 0
@@ -66,7 +69,7 @@ class Replication:
         }
 
     def forget(self, node_id: str) -> None:
-        """Reset the progress of a member that has lost acknowledged entries, so that it is probed again."""
+        """Reset the progress of a member that has lost entries which it had acknowledged, and probe its log again."""
         if node_id in self.progress:
             self.progress[node_id] = Progress(self._state.log.last_index + 1, self._state.now_ms)
 
@@ -137,7 +140,7 @@ class Replication:
 
     @property
     def everywhere(self) -> int:
-        """The last entry that every member with a state machine holds. A witness may drop entries up to it."""
+        """The highest index that all members with a state machine have stored. A witness may drop entries up to it."""
         state, progress = self._state, self.progress
         own = state.own.node_id
         held = [
@@ -147,7 +150,7 @@ class Replication:
         return min(held, default=0)
 
     def heartbeat(self) -> None:
-        """Send a heartbeat to every member. For a member being probed, it carries the index to probe."""
+        """Send a heartbeat to every member. The heartbeat to a member in probe mode doubles as a probe."""
         state = self._state
         self.heartbeat_ms = state.now_ms + max(1, state.timeout_ms // HEARTBEATS)
         for node_id, progress in self.progress.items():
@@ -167,7 +170,7 @@ class Replication:
 
     @property
     def has_commit_to_announce(self) -> bool:
-        """Whether a member holds committed entries but has not been sent the commit index."""
+        """Whether some member stores committed entries but has not yet been told that they are committed."""
         return any(self._misses_commit(progress) for progress in self.progress.values())
 
     def _misses_commit(self, progress: Progress) -> bool:
@@ -179,7 +182,7 @@ class Replication:
         )
 
     def announce_commit(self) -> None:
-        """Send the commit index to the members described in `has_commit_to_announce`."""
+        """Send the commit index to each member that stores entries which it does not know to be committed."""
         for node_id, progress in self.progress.items():
             if self._misses_commit(progress):
                 self._send(node_id, progress, [], progress.matched)
@@ -192,7 +195,7 @@ class Replication:
     # -- acknowledgements in ---------------------------------------------------------------------
 
     def on_appended(self, sender: str, response: Appended) -> None:
-        """Update a member's progress from its reply."""
+        """Update a member's progress from its response."""
         progress, member = self.progress.get(sender), self._state.find(sender)
         if progress is None or member is None or member.incarnation != response.incarnation:
             return  # the member was removed or wiped in the meantime
@@ -216,18 +219,18 @@ class Replication:
         if response.rejected <= progress.matched or (
             progress.mode is SendMode.PROBE and response.rejected != progress.next_index - 1
         ):
-            return  # the reply is to an older message
+            return  # a stale response to an earlier message
         hint = log.last_of_term_at_most(min(response.hint_index, response.rejected - 1), response.hint_term)
         progress.probe(hint + 1)
 
     def _matched(self) -> dict[str, int]:
-        """The match index of each node. The leader counts only what its own journal has synced."""
+        """Map each member to its match index. The leader's own is the last index that its journal has synced."""
         matched = {node_id: progress.matched for node_id, progress in self.progress.items()}
         matched[self._state.own.node_id] = self._state.log.durable
         return matched
 
     def count_commit(self) -> None:
-        """Commit the entries that a quorum holds, if the last of them is from the current term (5.4.2)."""
+        """Advance the commit index to the highest index stored by a quorum, if that entry is of this term (5.4.2)."""
         log = self._state.log
         index = matched_by_quorum(self._state.configuration, self._matched())
         if index > log.commit and log.term_at(index) == self._state.term:
@@ -285,9 +288,9 @@ class Replication:
         return max(able)[1] if able else None
 
     def transfer(self, target: str) -> None:
-        """Refuse proposals, bring the target up to date and let it campaign.
+        """Start to transfer leadership: refuse proposals, bring `target` up to date, and tell it to campaign.
 
-        This is aborted after an election timeout.
+        The transfer is aborted after an election timeout.
         """
         self.target = target
         self._timeout_now_sent = False

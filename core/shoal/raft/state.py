@@ -39,7 +39,7 @@ class Own(msgspec.Struct, frozen=True):
 
 
 class Roster:
-    """Lookups in a configuration that every message needs, computed once."""
+    """Facts derived from a configuration, computed once because they are needed for every message."""
 
     def __init__(self, configuration: Configuration, own: Own) -> None:
         members = configuration.members
@@ -71,12 +71,12 @@ class State:
         self.timeout_ms = TIMEOUT_MS_FIRST
         """The cluster's election timeout."""
         self.preferred_timeout_ms = TIMEOUT_MS_FIRST
-        """The election timeout that this member's disk and links need."""
+        """The election timeout that this member needs, given its disk and network latency."""
         self.election_ms = NEVER_MS
         self.messages: list[tuple[str, Message]] = []
         self.after: list[tuple[str, Message]] = []
         self.abstains = False
-        """Whether this node neither campaigns nor votes, because it may have lost votes and entries."""
+        """Whether this node neither campaigns nor votes, because its disk may have lost a vote or log entries."""
         self._saved = hard_state
         self._saving: HardState | None = None
         self._roster = Roster(log.configuration, own)
@@ -98,7 +98,7 @@ class State:
 
     @property
     def member(self) -> Member | None:
-        """This node's member in the configuration. None if it is not listed with its current incarnation."""
+        """This node's `Member` in the configuration, or None if the node is not listed with its current incarnation."""
         return self.roster.own
 
     @property
@@ -107,7 +107,7 @@ class State:
         return self.roster.votes and not self.abstains
 
     def find(self, node_id: str) -> Member | None:
-        """A member by id."""
+        """Return the member with this node id, or None."""
         return self.roster.by_id.get(node_id)
 
     def others(self) -> list[str]:
@@ -118,17 +118,17 @@ class State:
 
     @property
     def hard_state(self) -> HardState:
-        """Term and vote as they are now."""
+        """The current term and vote, which may not be durable yet."""
         return HardState(self.term, self.voted_for)
 
     @property
     def unsaved(self) -> bool:
-        """Whether term and vote are not durable yet."""
+        """Whether the term or the vote has changed since they were last persisted."""
         saved = self._saved
         return self.term != saved.term or self.voted_for != saved.voted_for
 
     def take_unsaved(self) -> HardState | None:
-        """Take the hard state if it has not yet been given to the driver to persist."""
+        """Return the hard state for the driver to persist, or None if it is already durable or being persisted."""
         if not self.unsaved:
             return None
         state = self.hard_state

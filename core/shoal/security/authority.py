@@ -29,7 +29,7 @@ Step = Literal["begin", "switch", "finish"]
 
 
 class Authorities(NamedTuple):
-    """The contents of a directory: the signing authority, the trusted ones (PEM), and the next rotation step."""
+    """The contents of a CA directory: the signing authority, all trusted ones (PEM), and the next rotation step."""
 
     signing: Authority
     ca_pem: bytes
@@ -52,7 +52,7 @@ def create_authority(directory: Path, cluster_id: str) -> Authorities:
 
 
 def load_authority(directory: Path) -> Authorities:
-    """The authority in `directory`. Raises ConfigError, which says what to do."""
+    """Load the authority in `directory`. Raises ConfigError with advice for the operator."""
     try:
         ca_pem = (directory / CA_FILE).read_bytes()
         key = (directory / CA_KEY_FILE).read_bytes()
@@ -76,7 +76,7 @@ def copy_authority(source: Path, target: Path) -> None:
 
 
 def rotate(directory: Path, step: Step) -> Authorities:
-    """Perform one step of a rotation. Raises ConfigError if it is not the next step, and OSError."""
+    """Perform one step of a rotation. Raises ConfigError if `step` is out of order. Raises OSError."""
     found = load_authority(directory)
     if step != found.next_step:
         raise ConfigError("STEP", f"the next step of the rotation in {directory} is {found.next_step!r}")
@@ -92,7 +92,10 @@ def rotate(directory: Path, step: Step) -> Authorities:
 
 
 def _next_step(directory: Path, ca_pem: bytes) -> Step:
-    """Derive the next step from the files that exist, so that a step interrupted by a power cut counts as not done."""
+    """Return the next rotation step.
+
+    The step is derived from the existing files, so a step that a power cut interrupted is simply due again.
+    """
     if len(roots(ca_pem)) == 1:
         return "begin"
     try:

@@ -39,7 +39,7 @@ ROOTS_MAX: Final = 4
 HOSTS_MAX: Final = 32
 """The maximum number of names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
-"""The prefix of everything that `vouch` signs. No certificate begins with it, so the two cannot be confused."""
+"""The prefix of everything that `vouch` signs, which keeps a statement from being mistaken for a certificate."""
 
 
 class CertificateError(ValueError):
@@ -145,12 +145,12 @@ def request_key_hash(request: bytes) -> bytes:
 
 
 def key_hash_of(key_pem: bytes) -> bytes:
-    """SHA-256 of the public key that belongs to a private one. Raises CertificateError."""
+    """Return the SHA-256 of the public key that belongs to the private key `key_pem`. Raises CertificateError."""
     return _key_hash(_key(key_pem).public_key())
 
 
 def cluster_of(ca_pem: bytes) -> str:
-    """The one cluster that the authorities sign for. Raises CertificateError."""
+    """Return the cluster id that all the authorities in `ca_pem` must share. Raises CertificateError."""
     clusters = {_cluster_of(root) for root in _roots(ca_pem)}
     if len(clusters) != 1:
         raise CertificateError(f"the authorities are of several clusters: {', '.join(sorted(clusters))}")
@@ -158,12 +158,12 @@ def cluster_of(ca_pem: bytes) -> str:
 
 
 def roots(ca_pem: bytes) -> tuple[bytes, ...]:
-    """The authorities' certificates (PEM), one by one. Raises CertificateError."""
+    """Split `ca_pem` into the certificates (PEM) of the individual authorities. Raises CertificateError."""
     return tuple(root.public_bytes(Encoding.PEM) for root in _roots(ca_pem))
 
 
 def root_of_key(ca_pem: bytes, key_pem: bytes) -> bytes:
-    """The authority's certificate (PEM) that this private key belongs to. Raises CertificateError."""
+    """Return the certificate (PEM) in `ca_pem` that matches the private key `key_pem`. Raises CertificateError."""
     wanted = key_hash_of(key_pem)
     for root in _roots(ca_pem):
         if _key_hash(root.public_key()) == wanted:
@@ -177,7 +177,7 @@ def fingerprint(certificate: bytes) -> bytes:
 
 
 def check_issued(certificate: bytes, ca_pem: bytes) -> None:
-    """Raises CertificateError unless one of the authorities itself signed the certificate (DER or PEM)."""
+    """Raise CertificateError unless an authority in `ca_pem` directly signed `certificate` (DER or PEM)."""
     found, reason = _certificate(certificate), "there is none"
     for root in _roots(ca_pem):
         try:
@@ -190,12 +190,15 @@ def check_issued(certificate: bytes, ca_pem: bytes) -> None:
 
 
 def vouch(authority: Authority, statement: bytes) -> bytes:
-    """Sign a statement as the authority, so that it cannot be mistaken for a certificate. Raises CertificateError."""
+    """Sign `statement` with the authority's key and return the signature. Raises CertificateError.
+
+    The signed bytes have a prefix, so the signature cannot be passed off as that of a certificate.
+    """
     return _key(authority.key).sign(_STATEMENT + statement)
 
 
 def check_vouched(root: bytes, statement: bytes, signature: bytes) -> None:
-    """Raises CertificateError unless the authority of this certificate made the signature with `vouch`."""
+    """Verify a signature made by `vouch` against the authority's certificate `root`. Raises CertificateError."""
     key = _certificate(root).public_key()
     if not isinstance(key, Ed25519PublicKey):
         raise CertificateError("the public key is not Ed25519")
@@ -242,7 +245,7 @@ def is_host_name(text: str) -> bool:
 
 
 def general_name(host: str) -> x509.GeneralName:
-    """Convert a host name or address for a certificate. Raises CertificateError if it is invalid or a wildcard."""
+    """Convert a host name or address to an X.509 name. Raises CertificateError if `host` is invalid or a wildcard."""
     with suppress(ValueError):
         return x509.IPAddress(ip_address(host))
     if not is_host_name(host):

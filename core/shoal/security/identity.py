@@ -1,11 +1,11 @@
 """A node's key and certificate on disk, and the TLS contexts built from them.
 
-The directory holds `ca.pem`, `cert.pem` and `key.pem`. Connections use mutual TLS 1.3 only. The only trusted
-root is the cluster's authority, or two of them during a rotation. Host names and validity periods are not
-checked, because boards move and have no reliable clock.
+The directory holds `ca.pem`, `cert.pem` and `key.pem`. Connections use mutual TLS 1.3 only. The only trusted root is
+the cluster's authority; during a rotation, both the old and the new authority are trusted. Host names and validity
+periods are not checked, because boards change address and have no reliable clock.
 
-A new key is written to `next-key.pem` and replaces the old one once `cert.pem` matches it. That one file
-decides which key is valid, so a power cut is safe at any point.
+A new key is written to `next-key.pem`, and replaces the old key once `cert.pem` matches the new key. Because `cert.pem`
+alone decides which key is valid, a power cut is safe at any point.
 """
 
 from __future__ import annotations
@@ -91,7 +91,10 @@ def load_identity(directory: Path) -> TlsIdentity:
 
 
 def joining_context() -> ssl.SSLContext:
-    """The TLS context for a node without a certificate or trusted root. shoal.enrolment authenticates the peer."""
+    """Return the TLS context for a joining node, which has no certificate or trusted root yet.
+
+    The context does not verify the peer: shoal.enrolment authenticates the peer instead.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -110,7 +113,8 @@ def write_identity(directory: Path, ca_pem: bytes, certificate: bytes) -> None:
 def node_key(directory: Path, *, renew: bool = False) -> bytes:
     """Load the key in `directory`, creating it if necessary. Blocks. Raises OSError, CertificateError.
 
-    With `renew`, return the next key, which stays the same until `write_identity` stores a certificate for it.
+    With `renew`, return the replacement key in `next-key.pem` instead. Repeated calls return the same replacement until
+    `write_identity` stores a certificate for it.
     """
     path = directory / (NEXT_KEY_FILE if renew and (directory / KEY_FILE).exists() else KEY_FILE)
     try:
@@ -131,11 +135,11 @@ def issue(
     renew: bool = False,
     hosts: Sequence[str] = (),
 ) -> None:
-    """Create a node's complete identity where the authority is, to provision a board before its first start.
+    """Create a node's key and certificate with a local authority, to provision a board before its first start.
 
-    `ca_pem` holds the authorities to trust, if there are several. `hosts` are the names and addresses that
-    clients use over HTTPS, in addition to the node's id and its local ones. Existing names are kept, and so
-    is an existing key unless `renew` is set. Blocks. Raises OSError, CertificateError.
+    `ca_pem` holds the authorities to trust, if there are several. `hosts` are the names and addresses that clients use
+    over HTTPS, in addition to those from `own_hosts`. The names in an existing certificate are kept. An existing key is
+    kept unless `renew` is set. Blocks. Raises OSError, CertificateError.
     """
     before = directory / CERTIFICATE_FILE
     known = hosts_of(before.read_bytes()) if before.exists() else ()
@@ -146,12 +150,12 @@ def issue(
 
 
 def own_hosts(node_id: str) -> tuple[str, ...]:
-    """The host names of a node that is named after its board: the local ones, and those for the LAN's DNS and mDNS."""
+    """Return a node's default host names: the loopback names, and `node_id` as a DNS name and an mDNS name."""
     return ("localhost", "127.0.0.1", "::1", node_id, f"{node_id}.local")
 
 
 def _promote_next_key(directory: Path) -> None:
-    """Replace the key with the next key if the certificate matches that one."""
+    """Replace `key.pem` with `next-key.pem` if the certificate was issued for the next key."""
     try:
         key_hash = key_hash_of((directory / NEXT_KEY_FILE).read_bytes())
         if subject_of((directory / CERTIFICATE_FILE).read_bytes()).key_hash == key_hash:

@@ -31,11 +31,11 @@ def stamp_of(files: Sequence[Path]) -> Stamp:
 
 
 class KeyWatch(Generic[T]):
-    """Calls `use` with the result of `load` whenever the files have changed and are consistent.
+    """Watches key and certificate files, and calls `use` with the result of `load` whenever they change.
 
-    `load` runs in a thread. Both raise ConfigError for inconsistent files; the error is reported once, and
-    the previous result stays in use. `loaded` is the stamp of the files in use, and defaults to their stamp
-    when `run` starts. `run` is a supervised task.
+    `load` runs in a thread. `load` and `use` raise ConfigError if the files are inconsistent; the error is then logged
+    once, and the previous result stays in use. `loaded` is the `stamp_of` value of the files already in use. By default
+    it is taken when `run` starts. `run` is meant to be a supervised task.
     """
 
     def __init__(

@@ -1,7 +1,7 @@
-"""Tracks what a node's `tokens.json` contained and which of its changes the cluster knows.
+"""Tracks which tokens a node's `tokens.json` has contained, and which local changes have reached the cluster.
 
-The record is `tokens-shared.json` in the same directory. Commands that change tokens on this machine read it
-to see how far a change has propagated.
+The record is `tokens-shared.json` in the same directory. Commands that change tokens on this machine read the record to
+see how far a change has propagated.
 """
 
 from __future__ import annotations
@@ -20,24 +20,36 @@ _FORMAT: Final = 1
 
 
 class TokenRecord(msgspec.Struct, frozen=True):
-    """The sharing state at log entry `index`, which last changed the cluster's tokens (0 if none has)."""
+    """How far this node's tokens are in sync with the cluster's.
+
+    `index` is the log entry that last changed the cluster's tokens, or 0 if none has.
+    """
 
     format: int = _FORMAT
     shared: bool = False
     """Whether the nodes of the cluster share their tokens, which they do from feature level 2 on."""
     index: int = 0
     seen: tuple[str, ...] = ()
-    """The ids of the tokens seen in `tokens.json`. A locally revoked one stays until the cluster knows of that."""
+    """The ids of the tokens seen in `tokens.json`.
+
+    A token that was revoked on this node stays listed until the revocation has reached the cluster.
+    """
     unshared: tuple[str, ...] = ()
-    """The ids of tokens that were created or revoked here and that the cluster does not know yet."""
+    """The ids of tokens whose creation or revocation on this node has not reached the cluster yet."""
     waits_for: tuple[str, ...] = ()
     """The nodes whose `tokens.json` may still be out of date."""
     incarnation: str = ""
-    """The incarnation of the node's data. If it changes, the node is a different member and `index` is meaningless."""
+    """The incarnation of the node's data directory when the record was written.
+
+    Under any other incarnation the node is a different member, and `index` is meaningless.
+    """
 
 
 def load_record(data_dir: Path) -> TokenRecord | None:
-    """Load the record, or None if the node was never in a cluster. Blocks. Raises ConfigError if it is damaged."""
+    """Load the record, or return None if the node was never in a cluster.
+
+    Blocks. Raises ConfigError if the file is damaged.
+    """
     path = data_dir / RECORD_FILE
     try:
         record = msgspec.json.decode(path.read_bytes(), type=TokenRecord)
@@ -53,7 +65,7 @@ def load_record(data_dir: Path) -> TokenRecord | None:
 
 
 def stand_alone(data_dir: Path) -> None:
-    """Record that the node runs alone, so that its changes are not shared. Blocks. Raises ConfigError."""
+    """Record that the node is standalone and does not share its token changes. Blocks. Raises ConfigError."""
     record = load_record(data_dir)
     if record is not None and record.shared:
         save_record(data_dir, msgspec.structs.replace(record, shared=False, waits_for=()))

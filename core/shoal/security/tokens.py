@@ -49,7 +49,7 @@ class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     created_us: int = 0
 
     def grants(self, role: Role) -> bool:
-        """Whether its role includes `role`."""
+        """Return whether this token's role includes `role`."""
         return ROLES.index(self.role) >= ROLES.index(role)
 
 
@@ -73,7 +73,7 @@ def make_token(
 
 
 def check_sendable(text: str) -> None:
-    """Raises ConfigError if the text cannot be a token, because an HTTP header cannot carry it."""
+    """Raise ConfigError if the token `text` contains a character that an HTTP header cannot carry."""
     if not (text.isascii() and text.isprintable()):
         raise ConfigError(
             "token", "it holds a character that cannot be sent; write it as `shoal tokens create` printed it"
@@ -91,9 +91,10 @@ def find(tokens: Sequence[Token], text: str) -> Token | None:
 
 
 class Shared(NamedTuple):
-    """The new contents of a node's token file (None if unchanged), and the record to save with it.
+    """The result of merging a node's tokens with the cluster's.
 
-    `made` and `revoked` are changes of the file that the cluster does not know yet.
+    `tokens` is the new content of the token file, or None if unchanged. `record` is saved along with the file. `made`
+    and `revoked` are the local changes that have not reached the cluster yet.
     """
 
     tokens: Sequence[Token] | None
@@ -111,7 +112,7 @@ class TokenFile:
         self._tokens: tuple[Token, ...] = ()
 
     def tokens(self) -> tuple[Token, ...]:
-        """All tokens, read again if the file changed. Raises ConfigError when it cannot be used.
+        """Return all tokens, rereading the file if it has changed. Raises ConfigError if the file is unusable.
 
         If the file becomes invalid while the server runs, access fails closed: every caller gets the error.
         """
@@ -122,10 +123,10 @@ class TokenFile:
         return self._tokens
 
     def guards(self) -> bool:
-        """Whether a token is required. It is once the first has been created, even if all are revoked later.
+        """Return whether requests need a token.
 
-        Only removing the file allows access without a token again, unless the node's cluster has ever had tokens.
-        Raises ConfigError.
+        They do once the first token has been created, even if all tokens are revoked later. Removing the file lifts the
+        requirement, but only if the node's cluster has never had tokens. Raises ConfigError.
         """
         if self._stamp() is not None:
             return True
@@ -133,7 +134,7 @@ class TokenFile:
         return record is not None and record.index > 0
 
     def add(self, role: Role, *, name: str = "", streams: Sequence[str] = (), created_us: int = 0) -> str:
-        """Create a token and store its hash. Returns its text, which is not stored."""
+        """Create a token and store its hash. Returns the token's text, which is not stored."""
         text, token = make_token(role, name=name, streams=streams, created_us=created_us)
         self.keep(token)
         return text
@@ -164,7 +165,7 @@ class TokenFile:
             after = step(held, before)
             if after.tokens is not None and (held is None or set(after.tokens) != set(held)):
                 self._write(after.tokens)
-            if after.record != before:  # written last, because it describes the file
+            if after.record != before:  # the record describes the token file, so it is written second
                 save_record(self.path.parent, after.record)
             return after
 
@@ -177,10 +178,10 @@ class TokenFile:
             self._write(tokens)
 
     def _note_revoked(self, token_id: str) -> None:
-        """Record a revocation for the cluster.
+        """Add a revoked token's id to the `TokenRecord`, so that the revocation is sent to the cluster.
 
-        The revocation must reach the cluster even if a power cut lost the record of the token, or if the file is
-        removed.
+        The id is added explicitly, because a power cut may have kept the token out of the record, and `tokens.json` may
+        be removed later.
         """
         record = load_record(self.path.parent)
         if record is not None:

@@ -22,11 +22,14 @@ from shoal.system.safe_output import STDERR
 WAITING_LINES: Final = 1000
 """The maximum number of lines that are buffered while stderr blocks."""
 CLOSE_S: Final = 1.0
-"""How long the process waits at exit for stderr to accept lines. It waits at most twice."""
+"""The timeout for each of the two waits at exit: for room in the buffer, and for the buffer to be written."""
 
 
 def configure_logging(config: Config) -> PrintingHandler:
-    """Send all log lines to stderr. The returned handler can also print other lines in order with them."""
+    """Send all log lines to stderr, and return the handler.
+
+    The handler's `put` method prints other output in order with the log lines.
+    """
     handler = PrintingHandler()
     if config.log_format == "json":
         handler.setFormatter(JsonFormatter())
@@ -37,7 +40,7 @@ def configure_logging(config: Config) -> PrintingHandler:
 
 
 class TextFormatter(logging.Formatter):
-    """Formats a record so that its text can neither imitate another record nor control a terminal.
+    """Formats a log record as text, escaped so that a message cannot forge another record or control a terminal.
 
     The message always takes one line. The lines of a traceback are indented.
     """
@@ -106,7 +109,7 @@ class PrintingHandler(logging.Handler):
         self.recent.add_record(record)
 
     def put(self, line: str, descriptor: int = STDERR) -> None:
-        """Write a line after those that are buffered."""
+        """Queue a line for the writer thread. The line is dropped if the buffer is full."""
         try:
             self._waiting.put_nowait((descriptor, line))
         except queue.Full:
@@ -136,11 +139,14 @@ class PrintingHandler(logging.Handler):
                 self._reported = lost
 
     def _wake(self) -> None:
-        """Wake the thread, so that it computes its timeout again."""
+        """Wake the writer thread, so that it recomputes its timeout."""
         self.put("")
 
     def _next(self) -> tuple[int, str] | None:
-        """The next line to write. When repeated lines have stopped, the last one that was left out is written."""
+        """Wait for the next line to write, and return it.
+
+        Meanwhile, when a burst of repeated lines ends, queue the last line that the rate limiter suppressed.
+        """
         while True:
             with self._deciding:
                 calm, waits = self._repeats.calm(), self._repeats.leaves_out

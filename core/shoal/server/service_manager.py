@@ -12,13 +12,16 @@ from contextlib import suppress
 from typing import Final
 
 STATUS_S: Final = 30.0
-"""Interval of status reports to a manager without a watchdog."""
+"""The interval between status reports if the service manager has no watchdog."""
 _TURNS: Final = 4
-"""How many reports are sent per watchdog timeout. A report may be late by a whole interval, and one may be lost."""
+"""The number of reports per watchdog timeout. Four leave room for one late report and one lost report."""
 
 
 class ServiceManager:
-    """The service manager named in `environ`. It expects a report every `turn_s` seconds, or None if there is none."""
+    """The service manager that `environ` names.
+
+    `turn_s` is the interval between reports in seconds, or None if there is no service manager.
+    """
 
     def __init__(self, environ: Mapping[str, str], pid: int) -> None:
         name = environ.get("NOTIFY_SOCKET", "")

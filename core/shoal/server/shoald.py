@@ -63,7 +63,7 @@ DRAIN_S: Final = 10.0
 PEER_CONNECTIONS: Final = 4096
 """Maximum number of connections on which other members forward requests."""
 OTHER_FILES: Final = 256
-"""File descriptors for everything but connections: journal, databases, readers."""
+"""The number of file descriptors reserved for uses other than connections: journal, databases, readers."""
 
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
@@ -185,7 +185,7 @@ class Shoald:
             await asyncio.to_thread(stand_alone, config.data_dir)
 
     async def _restore_time(self) -> None:
-        """Restore the time that this node had received before `shoald` was restarted."""
+        """Restore the clock reading that this node received before `shoald` restarted, and persist future readings."""
         directory, clock, helper = self._config.data_dir, self._node.clock, self._node.helper
         boot = await asyncio.to_thread(boot_id)
         clock.restore(await asyncio.to_thread(read_time, directory, boot))
@@ -214,7 +214,7 @@ class Shoald:
     def _attach_telemetry(self) -> None:
         """Attach the configured telemetry handlers and the metrics."""
         if "logger" in self._config.telemetry_handlers:
-            with suppress(AlreadyExists):  # a program that embeds this server may have attached it
+            with suppress(AlreadyExists):  # a program that embeds this server may have attached the handler
                 telemetry.attach_default_handler()
                 self._stack.callback(_quietly, telemetry.detach_default_handler)
         if "opentelemetry" in self._config.telemetry_handlers:
@@ -227,7 +227,7 @@ class Shoald:
         self._stack.callback(_quietly, metrics.detach)
 
     def _attach_diagnostics(self, served: ServedCertificate | None, cluster: ClusterNode | None) -> None:
-        """Give the HTTP API the log, the wear of the disk, and the certificates in use."""
+        """Give the HTTP API access to the recent log, the disk wear estimate, and the certificates in use."""
         diagnostics = self._service.context.diagnostics = self._diagnostics
         if served is not None:
             diagnostics.certificates["https"] = lambda: served.pem
@@ -320,11 +320,11 @@ class Shoald:
     async def touch_disk(self) -> None:
         """Return when the disk has responded to a read. Raises OSError."""
         journal = self._config.data_dir / "journal"
-        await run_job(self._node.journal_worker, partial(read_past_cache, journal))  # this may block, too
+        await run_job(self._node.journal_worker, partial(read_past_cache, journal))  # listing can block, too
 
     @property
     def must_reopen(self) -> asyncio.Event:
-        """Set when the node must be closed and opened again, to install a copy of the databases."""
+        """An event that is set when the node must be closed and reopened to install a copy of the databases."""
         return self._never if self._cluster is None else self._cluster.must_reopen
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -393,7 +393,7 @@ def run(
 
 
 def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
-    """Use uvloop if it is installed."""
+    """Return uvloop's event loop factory, or None if uvloop is not installed."""
     with suppress(ImportError):
         import uvloop
 
@@ -403,9 +403,9 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 
 
 def require_tokens(config: Config, tokens: TokenFile) -> None:
-    """Refuse to listen on an address that other machines can reach without an access token. Raises ConfigError.
+    """Raise ConfigError if other machines can reach the listen address and no access token exists.
 
-    In cluster mode a node may start without tokens, because it can get them from the other nodes. Until then it
+    In cluster mode a node may start without tokens, because it can receive them from the other nodes. Until then it
     refuses all requests.
     """
     host, _ = split_address(config.listen)
@@ -427,7 +427,7 @@ def require_tokens(config: Config, tokens: TokenFile) -> None:
 
 
 def allow_connections(count: int, stores: int) -> None:
-    """Raise the limit of open files, as far as the system permits, to what so many connections and stores need."""
+    """Raise the open file limit to fit `count` connections and `stores` stores, as far as the system permits."""
     wanted = count + OTHER_FILES
     most = allow_files(wanted + stores * FILES_PER_STORE)
     if most < wanted:
@@ -440,7 +440,7 @@ def allow_connections(count: int, stores: int) -> None:
 
 
 def _quietly(detach: Callable[[], None]) -> None:
-    """Detach a telemetry handler, unless it has failed and so has already been detached and reported."""
+    """Detach a telemetry handler. Ignore the error if the handler was already detached because it failed."""
     with suppress(ShoalError):
         detach()
 
@@ -451,7 +451,7 @@ def _shown(sock: socket.socket) -> str:
 
 
 class ClusterMembers:
-    """The state of the members, for alarms. `ask_member` is None on a node that is not in a cluster."""
+    """Provides the members' liveness and disk usage to the alarms. `ask_member` is None on a standalone node."""
 
     def __init__(self, cluster: ServedCluster, data_dir: Path, ask_member: AskMember | None) -> None:
         self._cluster = cluster

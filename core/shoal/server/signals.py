@@ -20,7 +20,7 @@ _log: Final = logging.getLogger(__name__)
 
 
 class RunningNode(Protocol):
-    """A running node, as the service sees it."""
+    """The interface of a running node that `Daemon` uses."""
 
     def ready_line(self) -> str:
         """The line to print when the node is ready."""
@@ -32,14 +32,14 @@ class RunningNode(Protocol):
         """Load certificates, keys and tokens that have changed."""
 
     def status(self) -> str:
-        """A short status text for people."""
+        """Return a short, human-readable status."""
 
     async def touch_disk(self) -> None:
         """Return when the disk has responded. Raises OSError."""
 
 
 def prepare_signals() -> None:
-    """Ensure that during startup only SIGTERM and SIGINT end the process, and not a closed terminal or a SIGHUP."""
+    """Set up signals for startup: SIGTERM and SIGINT end the process, and SIGHUP, SIGUSR1 and SIGUSR2 are ignored."""
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
     for number in _ENDING:
@@ -47,9 +47,10 @@ def prepare_signals() -> None:
 
 
 def end_at_once_on(number: signal.Signals) -> None:
-    """Let the signal end the process immediately.
+    """Make signal `number` end the process immediately.
 
-    That is the default action, except for PID 1 in a container, where the kernel ignores such signals.
+    The default action normally does so. PID 1 in a container needs a handler, because the kernel ignores signals to PID
+    1 that have none.
     """
     signal.signal(number, _end if os.getpid() == 1 else signal.SIG_DFL)
 
@@ -59,10 +60,11 @@ def _end(number: int, _frame: FrameType | None) -> None:
 
 
 class Daemon:
-    """The service, from start to end. SIGTERM or SIGINT sets `stop`, and a second one ends the process immediately.
+    """Runs a node as a system service.
 
-    SIGHUP reopens the log file and reloads certificates, keys and tokens. `ready` gets the line to print when the node
-    is ready. The `manager` gets the status, and watchdog messages while the event loop and the disk respond.
+    SIGTERM or SIGINT sets `stop`, and a second such signal ends the process immediately. SIGHUP reopens the log file
+    and reloads certificates, keys and tokens. `ready` is called with the line to print when the node is ready.
+    `manager` is sent status reports. It is also sent watchdog messages, as long as the event loop and the disk respond.
     """
 
     def __init__(self, ready: Callable[[str], None], log_files: LogFiles, manager: ServiceManager) -> None:
@@ -75,9 +77,9 @@ class Daemon:
         self.stop = asyncio.Event()
 
     async def run(self, open_node: Callable[[], AbstractAsyncContextManager[RunningNode]]) -> None:
-        """Open and run the node until `stop` is set, and reopen it when it requests that.
+        """Open and run the node until `stop` is set, reopening the node whenever it asks to be reopened.
 
-        Raises the error of a failure.
+        If the node fails, its error is raised.
         """
         while not self.stop.is_set():
             async with open_node() as served:
@@ -126,7 +128,7 @@ class Daemon:
                     self._manager.notify(STATUS=served.status())
                 problem = ""
                 self._manager.notify(WATCHDOG=1)
-            except OSError as error:  # TimeoutError is one
+            except OSError as error:  # includes TimeoutError
                 problem = str(error) or f"no response within {turn_s:g} s"
                 self._manager.notify(STATUS=f"the disk does not respond: {problem}")
             if problem and problem != before:

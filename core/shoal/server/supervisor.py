@@ -30,7 +30,10 @@ class RestartBackoff(NamedTuple):
     healthy_ms: int = 60_000
 
     def delay_ms(self, attempt: int, jitter: float) -> float:
-        """The delay before restart `attempt`, counted from 1. `jitter`, from 0 to 1, shortens it by up to half."""
+        """Return the delay before restart number `attempt`, starting at 1.
+
+        `jitter` is between 0 and 1, and shortens the delay by up to half.
+        """
         return backoff(attempt, self.first_ms, self.most_ms, jitter)
 
 
@@ -121,7 +124,7 @@ class Supervisor:
             await self._sleep(delay_ms / 1000)
 
     async def _run_once(self, child: _Child) -> Exception:
-        """Run the task until it ends, and return the reason."""
+        """Run the task until it ends, and return an exception that says why it ended."""
         try:
             await child.run()
         except asyncio.CancelledError as error:
@@ -135,7 +138,7 @@ class Supervisor:
         return InternalError("it returned, but should run until it is cancelled")
 
     def _ending(self) -> bool:
-        """Whether this task itself was cancelled, by `close` or because the event loop ends."""
+        """Return whether the supervising task is being cancelled, by `close` or by the event loop's shutdown."""
         task = asyncio.current_task()
         return self._closing or (task is not None and task.cancelling() > 0)
 
@@ -149,7 +152,7 @@ class Supervisor:
         fail(self.failed, reason)
 
     def _on_task_done(self, keeper: asyncio.Task[None]) -> None:
-        """The supervising code itself must not raise. If it does, treat that as a failed critical task."""
+        """Treat an exception in the supervising code itself as the failure of a critical task."""
         error = None if keeper.cancelled() else keeper.exception()
         if isinstance(error, Exception):
             self._fail(keeper.get_name(), error)

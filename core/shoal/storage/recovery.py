@@ -45,16 +45,16 @@ from shoal.system.ownership import prepare_file
 
 SUSPECT = "SUSPECT"
 DIVERGED = "DIVERGED"
-"""A marker file: the databases in its directory differ from the leader's and must not be served."""
+"""The name of a marker file. It means that the databases beside it differ from the leader's and must not be served."""
 
 _log = logging.getLogger("shoal.node")
 _locked_here: set[Path] = set()
 
 
 class Lock:
-    """The exclusive right to a data directory, held until closed or the process ends.
+    """An exclusive lock on a data directory, held until `close` is called or the process ends.
 
-    Raises ConfigError for a directory that cannot be used, DataDirLocked for one that is in use.
+    Raises ConfigError for a directory that cannot be used, and DataDirLocked for one that is in use.
     """
 
     def __init__(self, data_dir: Path, files: Files | None = None) -> None:
@@ -85,7 +85,7 @@ class Lock:
         self._close_file()
 
     def inherited(self) -> None:
-        """Close the file in a forked child, which would otherwise keep the lock after its parent was killed."""
+        """Close the lock file in a forked child process, so that the lock does not outlive a killed parent."""
         if self._fd >= 0:
             self._close_file()
 
@@ -117,7 +117,7 @@ class Opened(msgspec.Struct):
 
 
 def recover(config: Config, dependencies: Dependencies, places: Places, reserve: Reserve) -> Opened:
-    """Open a node's data directory, releasing the reserve if the disk is too full otherwise.
+    """Open a node's data directory. If the disk is full, delete the reserve file and try again.
 
     Raises the errors of `open_storage`, and DiskFull.
     """
@@ -192,7 +192,7 @@ def open_storage(
     if witness:  # any databases date from before the node learned that it is a witness
         _remove_databases(files, [directory, *places.others(generation)])
     try:
-        # First, because the copy may have filled the disk.
+        # Remove an interrupted copy of the databases first, because it may have filled the disk.
         _remove_interrupted_copy(files, places, generation, journal)
         understood(journal.configuration.feature_level)
         if install is not None:
@@ -228,7 +228,10 @@ def open_storage(
 
 
 def _remove_interrupted_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
-    """Remove a local copy that was interrupted by a shutdown. A transfer from another node is resumed instead."""
+    """Remove a partial copy of the databases that this node was making when it stopped.
+
+    A partial copy from another node is kept, so that its transfer can resume.
+    """
     later = next_generation(generation)
     directory = places.directory(later)
     if _is_alone(journal) or not (directory / CATALOG).exists():
@@ -249,7 +252,7 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
 
 
 def _others_have_all(journal: Journal) -> bool:
-    """Whether other voters have databases, and therefore hold everything that is committed."""
+    """Return whether some other voter is not a witness, so that the databases can be copied from the cluster."""
     own = journal.identity.node_id
     return any(m.voter and not m.witness and m.node_id != own for m in journal.configuration.members)
 
@@ -306,7 +309,8 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
             f"{engine.oldest_applied}; restore the data directory as a whole"
         )
     through = _committed(journal, engine)
-    # Mark the files first, so that an earlier release cannot continue an interrupted replay by its own rules.
+    # Mark the files with the feature level first. Otherwise, if the replay were interrupted, an earlier release could
+    # continue it by its own rules.
     engine.raise_file_level(level_at(journal.configurations, through))
     records = journal.read(engine.oldest_applied)
     level = level_at(journal.configurations, engine.oldest_applied)
@@ -315,9 +319,10 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
 
 
 def _committed(journal: Journal, engine: Engine) -> int:
-    """The last entry known to be committed: the last in a database or, on a single node, in the journal.
+    """Return the index of the last entry that is known to be committed in Raft.
 
-    In a cluster, later entries wait until the leader reports them as committed.
+    For a sole voter, this is the end of the journal. In a cluster, it is the last entry applied to any database; later
+    entries wait until the leader reports them as committed.
     """
     return journal.last_index if _is_alone(journal) else engine.newest_applied
 
@@ -329,7 +334,7 @@ def _is_alone(journal: Journal) -> bool:
 
 
 def _set_aside(files: Files, places: Places, generation: str) -> None:
-    """Quarantine diverged databases, after recording that the node has none until a copy is installed."""
+    """Quarantine the databases. First record that the node has no databases until it receives a copy."""
     write_whole(files, places.root / HOLLOW, b"")
     _quarantine_all(files, places, generation)
 
@@ -361,7 +366,10 @@ def mark_diverged(files: Files, directory: Path) -> None:
 
 
 def explained(error: BaseException, directory: Path) -> BaseException:
-    """Explain the error that stopped the node, and what to do. For a bug, its location is logged."""
+    """Convert the error that stopped the node to one that tells the operator what to do.
+
+    If the error is a bug, its traceback is logged.
+    """
     if isinstance(error, ShoalError | OSError):
         return error
     if is_disk_full(error):
@@ -405,7 +413,7 @@ def remove_orphans(files: Files, engine: Engine, others: Iterable[Path] = ()) ->
 
 
 def _meta_of(path: Path, vfs: str | None) -> dict[str, Any]:
-    """The `meta` table of a database; empty for one that was never committed."""
+    """Return the `meta` table of the database at `path`, or an empty dict if nothing was ever committed there."""
     with closing(open_connection(path, cache_bytes=0, vfs=vfs, read_only=True)) as connection:
         if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'meta'").fetchone() is None:
             return {}

@@ -21,10 +21,10 @@ NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 
 
 class Files(Protocol):
-    """File calls with their durability made explicit. Paths are absolute; errors are OSError."""
+    """File operations in which every sync is an explicit call. Paths are absolute, and failures raise OSError."""
 
     def create(self, path: Path) -> int:
-        """Open a new file for reading and writing; it must not exist. Returns a descriptor."""
+        """Create a file that must not exist yet, and return a descriptor for reading and writing."""
 
     def open(self, path: Path) -> int:
         """Open an existing file for reading and writing."""
@@ -165,7 +165,7 @@ _BLOCK_BYTES: Final = 4096
 
 
 def read_past_cache(journal: Path) -> None:
-    """Check that the disk responds, by reading one journal block past the page cache. Blocks, and raises OSError.
+    """Check that the disk responds, by reading one journal block without the page cache. Blocks. Raises OSError.
 
     The check only reads, because writing wears out flash.
     """
@@ -175,7 +175,7 @@ def read_past_cache(journal: Path) -> None:
     try:
         descriptor = os.open(segment, os.O_RDONLY | os.O_CLOEXEC | getattr(os, "O_DIRECT", 0))
     except OSError as error:
-        if error.errno == errno.EINVAL:  # for example tmpfs, which has no disk
+        if error.errno == errno.EINVAL:  # no O_DIRECT, as on tmpfs, which has no disk to check
             return
         raise
     try:
@@ -188,13 +188,13 @@ def read_past_cache(journal: Path) -> None:
 # -- the limit on open files -----------------------------------------------------------------------
 
 FILES_PER_STORE: Final = 3
-"""A store needs its database and SQLite's two auxiliary files."""
+"""The open files per store: its database and SQLite's two auxiliary files."""
 OTHER_FILES: Final = 64
-"""The files that a node needs apart from stores and connections, with a margin."""
+"""The number of open files that a node needs besides those for stores and connections, with a margin."""
 
 
 def allow_files(count: int) -> int:
-    """Raise this process's limit to `count` files, as far as permitted. Returns the resulting limit."""
+    """Raise this process's open file limit to `count`, as far as permitted. Returns the resulting limit."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= count:
         return count
@@ -204,6 +204,9 @@ def allow_files(count: int) -> int:
 
 
 def stores_that_fit() -> int:
-    """Return how many stores can be open at once. This limits their number, because a start opens all of them."""
+    """Return how many stores fit within the open file limit.
+
+    A node may not have more stores than this, because it opens all of them at startup.
+    """
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else max(0, soft - OTHER_FILES) // FILES_PER_STORE

@@ -1,4 +1,8 @@
-"""Free disk space: detects a full disk, maintains the reserve, and refuses appends while there is no reserve."""
+"""Monitors free disk space, and refuses appends while the disk is full.
+
+The node keeps a reserve: a preallocated file that it deletes when it needs space. The disk counts as full while the
+reserve cannot be allocated.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +25,11 @@ _log = logging.getLogger(__name__)
 
 
 class FreeSpace:
-    """Monitors one node's disk. `refuse` is called with the reason to refuse appends, or None when they resume.
+    """Monitors the free space on one node's disk.
 
-    Without the reserve, SQLite could hit a full disk when there is no space left to release. If no reserve is
-    configured, appends resume once `needed_bytes`, the size of a journal segment, are free.
+    `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume. Appends stop
+    while the reserve file is missing, because SQLite could otherwise fill the disk with no space left to release. If no
+    reserve is configured, appends resume once `needed_bytes`, the size of a journal segment, are free.
     """
 
     def __init__(
@@ -60,12 +65,15 @@ class FreeSpace:
         return 0 if self.full is not None else self._wanted_bytes // 2 + 2 * self._needed_bytes
 
     def keep(self) -> None:
-        """Schedule allocating the reserve. If that fails, appends are refused until it succeeds."""
+        """Allocate the reserve file in the background. If that fails, refuse appends until a retry succeeds."""
         self._timer = None
         self._worker.submit(self._hold, self._on_reserve)
 
     def release_reserve(self) -> None:
-        """Release the reserve for an operation that frees space, on any thread. Appends wait until it is restored."""
+        """Delete the reserve file to make room for an operation that frees space. Safe to call from any thread.
+
+        Appends are refused until the reserve is allocated again.
+        """
         self._reserve.release()
         self._loop.call_soon_threadsafe(self.mark_full)
 
@@ -81,7 +89,7 @@ class FreeSpace:
             self._timer = self._loop.call_later(RETRY_S, self.keep)
 
     def close(self) -> None:
-        """Stop retrying."""
+        """Stop the periodic attempts to allocate the reserve."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -106,9 +114,9 @@ NAME = "reserve"
 
 
 class Reserve:
-    """A preallocated file of `size` bytes that can be deleted to make space. It is thread-safe.
+    """A preallocated file of `size` bytes that can be deleted to make space. This class is thread-safe.
 
-    It lets operations that free space succeed even when another program has filled the disk.
+    The reserve lets operations that free space succeed even when another program has filled the disk.
     """
 
     def __init__(self, files: Files, data_dir: Path, size: int) -> None:
@@ -117,11 +125,14 @@ class Reserve:
         self._size = size
         self._lock = threading.Lock()
         self.reusable_bytes = 0
-        """The free space inside the databases, which they use before they grow."""
+        """The free space inside the database files, which SQLite reuses before the files grow."""
 
     @property
     def floor_bytes(self) -> int:
-        """The free space needed for growing databases besides the reserve: half its size, minus `reusable_bytes`."""
+        """The disk space that must stay free, besides the reserve, so that the databases can grow.
+
+        This is half the size of the reserve, minus `reusable_bytes`.
+        """
         return max(0, self._size // 2 - self.reusable_bytes)
 
     @property
@@ -135,7 +146,7 @@ class Reserve:
         return self._files.free_bytes(self._directory)
 
     def hold(self) -> bool:
-        """Allocate the reserve if `floor_bytes` stay free afterwards. Returns whether the reserve is held."""
+        """Allocate the reserve file if that leaves `floor_bytes` free. Returns whether the file now exists."""
         with self._lock:
             return self._hold()
 

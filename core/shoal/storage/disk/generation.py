@@ -1,8 +1,8 @@
-"""Generations of the databases: which one is in use, and where the files of each are.
+"""Locates the generations of a node's databases. A generation is one complete set of database files.
 
-`db/CURRENT` names the generation in use. A store with its own directory keeps its file there. The first
-generation is directly in that directory, as in releases without Raft snapshots, and later ones are in
-`g<number>` below it.
+`db/CURRENT` names the generation in use. A store can be configured with a directory of its own. The store's file of the
+first generation lies directly in that directory, as it did in releases without Raft snapshots. Files of later
+generations lie in its subdirectories `g<number>`.
 """
 
 from __future__ import annotations
@@ -20,14 +20,17 @@ from shoal.storage.disk.files import Files
 CURRENT = "CURRENT"
 FIRST_GENERATION = "g1"
 NO_GENERATION = "g0"
-"""A placeholder for the generation to replace when the directory has none yet."""
+"""Stands for the previous generation when a generation is installed in a directory that has none yet."""
 RESTORING = "restoring"
-"""The content of CURRENT until a backup is completely restored."""
+"""The content of the CURRENT file while a backup is being restored."""
 _GENERATION = re.compile("g[0-9]+")
 
 
 class Places(msgspec.Struct, frozen=True):
-    """The directories of a node's databases. `store_directory` returns None for a store that uses the default."""
+    """The directories of a node's databases.
+
+    `store_directory` maps a store's name to its configured directory, or to None if the store has none.
+    """
 
     data_dir: Path
     store_directory: Callable[[str], Path | None] = lambda _: None
@@ -40,16 +43,16 @@ class Places(msgspec.Struct, frozen=True):
         return self.data_dir / "db"
 
     def directory(self, generation: str) -> Path:
-        """The directory of a generation's catalogue, and of the stores without their own directory."""
+        """Return a generation's main directory, which holds the catalogue and, by default, the stores' files."""
         return self.root / generation
 
     def of_store(self, generation: str, name: str) -> Path:
-        """The directory of a store's file."""
+        """Return the directory that holds the file of store `name` in `generation`."""
         own = self.store_directory(name)
         return self.directory(generation) if own is None else _under(own, generation)
 
     def others(self, generation: str) -> list[Path]:
-        """The stores' own directories."""
+        """Return the directories of `generation` for the stores that are configured with their own directory."""
         return [_under(each, generation) for each in self.other_directories]
 
 

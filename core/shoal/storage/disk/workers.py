@@ -1,4 +1,4 @@
-"""The port for worker threads: a queued job runs outside the event loop, and its callback runs on the loop.
+"""Worker threads and their interface: a job runs outside the event loop, and its callback runs on the loop.
 
 `InlineWorker` (shoal.testing) runs jobs at once, so that a test can replay a whole node in one thread.
 """
@@ -27,13 +27,13 @@ class Submits(Protocol):
 
 
 class Worker(Protocol):
-    """Runs jobs one after another (or, with several threads, in any order)."""
+    """Runs queued jobs: in order if the worker has one thread, and in any order if it has several."""
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """Run `job` off the loop; `done` gets its result, or the exception it raised, on the loop."""
+        """Run `job` outside the event loop, then call `done` on the loop with the job's result or exception."""
 
     def close(self) -> None:
-        """Run the queued jobs, then wait for the threads to exit. When called from a job, that job is the last one."""
+        """Run the queued jobs, then wait for the threads to exit. A job may call this only if it is the last job."""
 
 
 class ThreadWorker:

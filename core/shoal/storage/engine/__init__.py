@@ -1,5 +1,5 @@
 """Runs the databases of a node.
 
-This covers one writer that applies decided entries and commits lazily, and a pool of readers for each store. It also
-returns free space to the disk.
+One writer thread applies decided entries, commits them lazily, and returns free space to the file system. Each store
+has a pool of readers.
 """

@@ -41,7 +41,7 @@ from shoal.types import MAX_VERSION
 
 CATALOG = "catalog.db"
 STORES_DIGEST = "stores_digest"
-"""The key in the catalogue's meta table that holds the digest of the list of stores."""
+"""The `meta` key under which the catalogue stores the digest of its list of stores."""
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
 
@@ -57,9 +57,11 @@ class Settings(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """The result of a commit: the last entry (`index`), each store's position, and what the journal may drop.
+    """The result of a commit.
 
-    `free_bytes` is the free space inside the databases of the data directory, which is used before they grow.
+    `index` is the last entry committed to the databases, and `positions` maps each store to its last position. The
+    journal may drop the entries up to `durable_index`. `free_bytes` is the free space inside the database files in the
+    data directory, which SQLite reuses before the files grow.
     """
 
     index: int
@@ -76,7 +78,7 @@ class _Dropped(NamedTuple):
 
 
 class Engine:
-    """The databases of a node. `report` is called (on this thread) after each commit."""
+    """The databases of a node: the catalogue, and one database per store."""
 
     def __init__(
         self,
@@ -100,7 +102,7 @@ class Engine:
             vfs=settings.vfs,
         )
         self.file_level = level_of_catalog(self.catalog.schema)
-        """The feature level that a release must support to open the files. It is never below the active level."""
+        """The feature level that a release must support to open the files. It is at least the cluster's level."""
         self.stores: dict[str, StoreDb] = {}
         self._dropped: list[_Dropped] = []
         self.notes: list[str] = []
@@ -123,7 +125,10 @@ class Engine:
         self.bytes_pending = 0
         self.commits = 0
         self.copied_after = MAX_VERSION
-        """While a copy of the databases is being made or installed, it may lack the entries after this index."""
+        """The last entry that a copy of the databases is sure to contain, while one is being made or installed.
+
+        The journal must keep the later entries. The value is `MAX_VERSION` when there is no such copy.
+        """
 
     @property
     def is_new(self) -> bool:
@@ -142,7 +147,7 @@ class Engine:
         return row_digest(sorted(self.created.items()))
 
     def is_own(self, meta: Mapping[str, Any]) -> bool:
-        """Whether a database with this `meta` table belongs to the journal, or to none yet."""
+        """Return whether a database with this `meta` table has this node's identity, or has no identity yet."""
         mine = (self.identity.cluster_id, self.identity.incarnation.hex())
         return (meta.get("cluster_id", mine[0]), meta.get("incarnation", mine[1])) == mine
 
@@ -170,11 +175,11 @@ class Engine:
         return store
 
     def path_of(self, name: str) -> Path:
-        """A store's file."""
+        """Return the path of the database file of store `name`."""
         return self.file_of(name, self.created[name])
 
     def file_of(self, name: str, created_index: int) -> Path:
-        """The file of a store that entry `created_index` created. Safe to call from any thread."""
+        """Return the path of the store that the entry at `created_index` created. Safe to call from any thread."""
         return self._store_directory(name) / store_file(name, created_index)
 
     # -- recovery --------------------------------------------------------------------------------
@@ -186,7 +191,7 @@ class Engine:
 
     @property
     def newest_applied(self) -> int:
-        """The last entry any database has committed."""
+        """The highest entry index that at least one database has committed."""
         return max([self.catalog.applied_index, *(store.db.applied_index for store in self.stores.values())])
 
     @property
@@ -207,9 +212,10 @@ class Engine:
                     raise DatabaseCorrupt(f"{database.path}: {line}")
 
     def replay(self, records: Iterable[Record], level: int = FIRST_LEVEL) -> int:
-        """Reapply uncommitted entries with the same decisions as originally. Returns the number of entries.
+        """Apply the journal entries that the databases lack, and return the number of entries.
 
-        `level` is the active feature level before the first entry. Raises StorageError if an entry is missing.
+        Each command is decided again, with the same outcome as the first time. `level` is the active feature level
+        before the first entry. Raises StorageError if an entry is missing.
         """
         count = 0
         for record in records:
@@ -259,7 +265,7 @@ class Engine:
                     state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
                 )
             except ShoalError:
-                continue  # the entry was also refused originally
+                continue  # the command was also refused when it was first decided
             if decision.change is not None:
                 self._apply_changes(store, [decision.change], state)
 
@@ -272,7 +278,7 @@ class Engine:
             if entry.configuration is not None:
                 self.put_configuration(entry.index, entry.configuration)
                 level = feature_level_of(entry.configuration)
-                if level > self.file_level:  # the entries after this one may need the tables of that level
+                if level > self.file_level:  # later entries may need the new level's tables
                     self._apply_together(together)
                     self._applied(entry.index, entry.term)
                     self.raise_file_level(level)
@@ -292,11 +298,11 @@ class Engine:
         self.bytes_pending += sum(entry.size for entry in entries)
 
     def raise_file_level(self, level: int) -> None:
-        """Durably mark the files so that releases which do not support `level` refuse to open them.
+        """Durably mark the database files with `level`, so that releases without that level refuse to open them.
 
-        The leader does this before it proposes the level, because an older release would decide the new entries by its
-        own rules and reach a different state. The catalogue is marked first. After a power cut, the next start marks
-        the remaining stores.
+        An older release would decide the new level's entries by its own rules and reach a different state. The leader
+        therefore marks its files before it proposes the level. The catalogue is marked first. After a power cut, the
+        next start marks the remaining stores.
         """
         if level <= self.file_level:
             return
@@ -309,7 +315,7 @@ class Engine:
     def _apply_together(self, together: dict[str, StoreChanges]) -> None:
         for part in together.values():
             store = self.stores.get(part.store)
-            if store is not None:  # otherwise the same entry also dropped the store
+            if store is not None:  # None means that the same entry dropped the store
                 self._apply_changes(store, part.changes, part.state)
         together.clear()
 
@@ -390,7 +396,7 @@ class Engine:
                 )
 
     def put_configuration(self, index: int, configuration: bytes) -> None:
-        """Remember the configuration as of an applied entry."""
+        """Store the encoded Raft configuration of the entry at `index` in the catalogue."""
         self.catalog.begin()
         self.catalog.put_meta(configuration=configuration, configuration_index=index)
 
@@ -417,7 +423,7 @@ class Engine:
         )
 
     def flush(self) -> None:
-        """Write the rows that are buffered until the commit, so that reads on the writer's connections see them."""
+        """Write the buffered rows to the open transactions, so that reads on the writer's connections see them."""
         for store in self.stores.values():
             store.flush()
 
@@ -435,7 +441,7 @@ class Engine:
         known = {self.path_of(name) for name in self.created}
         self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
         for name, store in list(self.stores.items()):
-            # This includes a store that replaced another of the same name, since the older store is back.
+            # The path differs if the rollback undid the dropping and recreation of a store with this name.
             if name not in self.created or store.db.path != self.path_of(name):
                 self.stores.pop(name).close()
         for name in self.created:
@@ -446,7 +452,7 @@ class Engine:
         self.rows_pending = self.bytes_pending = 0
 
     def move_to(self, copy: Engine) -> None:
-        """Switch to a copy that contains everything committed here, and close the current databases."""
+        """Switch to the databases of `copy`, and close the current ones. `copy` must contain all committed data."""
         replaced = self.databases()
         self.directory, self._store_directory = copy.directory, copy._store_directory
         self.catalog = copy.catalog
@@ -463,7 +469,10 @@ class Engine:
         }
 
     def close(self) -> None:
-        """Close all files and roll back open transactions, whose entries stay in the journal. Safe to call twice."""
+        """Close all files. Safe to call twice.
+
+        Open transactions are rolled back. Their entries are still in the journal.
+        """
         if not self._closed:
             self._closed = True
             for store in self.stores.values():
@@ -474,12 +483,12 @@ class Engine:
 def remove_database(files: Files, path: Path) -> None:
     """Remove a database with its WAL and shared memory files."""
     for each in (path.with_name(path.name + suffix) for suffix in ("", "-wal", "-shm")):
-        with suppress(FileNotFoundError):  # SQLite removes both when the last connection closes
+        with suppress(FileNotFoundError):  # SQLite may already have removed the -wal and -shm files
             files.unlink(each)
 
 
 def store_file(name: str, created_index: int) -> str:
-    """Return a store's file name. The index of the creating entry distinguishes stores that reuse a name."""
+    """Return a store's file name. `created_index` distinguishes stores that had the same name at different times."""
     return f"{name}-{created_index}.db"
 
 

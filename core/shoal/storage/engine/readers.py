@@ -1,10 +1,10 @@
-"""Runs reads outside the event loop, on a pool of read-only connections per store or on the writer's connection.
+"""Runs reads outside the event loop, on a store's read-only connections or on the writer's connection.
 
 A read that runs longer than the store's timeout is interrupted, so that no reader pins the WAL for long.
 
-Only a few heavy reads run at once: those that take long or return many bytes. That limits their memory, and leaves
-threads to the others. Which kind a read is shows only when it runs, so while the slots for heavy reads are taken, a
-read is first tried with small limits.
+A read is *heavy* if it takes long or returns many bytes. Only a few heavy reads run at once, which limits their memory
+and leaves threads for light reads. Whether a read is heavy is not known in advance. So when all slots for heavy reads
+are taken, a read is first tried with small time and size limits, and waits for a slot only if it exceeds them.
 """
 
 from __future__ import annotations
@@ -35,17 +35,23 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 READER_CACHE_BYTES = 512 * 1024
 HEAVY_READS = 3
-"""The least number of slots for heavy reads. It exceeds `CONCURRENT_SCANS`, so that scans never take them all."""
+"""The minimum number of slots for heavy reads. It exceeds `CONCURRENT_SCANS`, so scans never take every slot."""
 LIGHT_BYTES = 1024 * 1024
 BRIEF_MS = 25
 BRIEF_STEPS = 20_000
 """The number of SQLite virtual machine steps between clock checks, about half a millisecond."""
 LONG_STEPS = 4_000_000
-"""The steps between checks of whether a caller still waits, about 100 ms. Each check must acquire the GIL."""
+"""The number of SQLite virtual machine steps, about 100 ms, between checks that the caller is still waiting.
+
+Checks are rare because each one must acquire the GIL.
+"""
 
 
 class _Running:
-    """A query in flight. It holds the connection only while it runs, so `expire` cannot interrupt a later query."""
+    """A handle for interrupting a query in flight.
+
+    The handle refers to the connection only while the query runs, so `expire` cannot interrupt a later query.
+    """
 
     __slots__ = ("_connection", "_lock", "expired")
 
@@ -55,7 +61,7 @@ class _Running:
         self.expired = False
 
     def begin(self, connection: apsw.Connection | None) -> None:
-        """Mark the query as started. `connection` is None if it must not be interrupted."""
+        """Mark the query as started. Pass None as `connection` if `expire` must not interrupt the connection."""
         with self._lock:
             self._connection = connection
             if self.expired:
@@ -107,7 +113,10 @@ class StoreReaders:
     # -- the port --------------------------------------------------------------------------------
 
     async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
-        """Run a query on a read connection, which sees committed data. The query may run twice. Raises Timeout."""
+        """Run a query on a read connection, which sees committed data. Raises Timeout.
+
+        The query may run twice, because it may first be tried as a light read.
+        """
         async with self._in_time() as running:
             if self._heavy.locked():
                 async with self._slots:
@@ -135,7 +144,10 @@ class StoreReaders:
 
     @asynccontextmanager
     async def _in_time(self) -> AsyncIterator[_Running]:
-        """Run a query with a timeout that includes queueing, and abort it if its caller has left. Raises Timeout."""
+        """Apply the store's timeout to a query, including the time that it is queued. Raises Timeout.
+
+        The query is also interrupted if the caller stops waiting.
+        """
         running = _Running()
         try:
             async with asyncio.timeout(self._timeout_ms / 1_000):
@@ -153,7 +165,7 @@ class StoreReaders:
         try:
             result: T = await future
         except apsw.Error as error:
-            if self._closed or self._store() is None:  # its files were removed during the read
+            if self._closed or self._store() is None:  # the store's files were removed during the read
                 raise self._gone() from error
             if not is_corrupt(error):
                 raise
@@ -195,7 +207,10 @@ class StoreReaders:
     def _read_lightly(
         self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]
     ) -> tuple[T] | None:
-        """The result of a query, or None if it takes over `BRIEF_MS` or its page has more than `LIGHT_BYTES`."""
+        """Try a query as a light read, and return its result in a 1-tuple.
+
+        Returns None if the query takes longer than `BRIEF_MS` or its page would exceed `LIGHT_BYTES`.
+        """
         bounds = next(
             (each for each in arguments if isinstance(each, Bounds) and each.max_bytes > LIGHT_BYTES), None
         )
@@ -217,9 +232,9 @@ class StoreReaders:
         store = self._store()
         if store is None:
             raise self._gone()
-        # This flushes buffered rows, which must happen before the query can be interrupted.
+        # Accessing `store.connection` flushes buffered rows. Do it first, so that the flush cannot be interrupted.
         connection = store.connection
-        # Only the progress handler ends this read. An interrupt from another thread could hit the next write.
+        # Let only the progress handler abort this read. An interrupt from another thread could hit the next write.
         running.begin(None)
         with _limited(connection, running):
             return query(connection, *arguments)
@@ -227,7 +242,7 @@ class StoreReaders:
     # -- connections -----------------------------------------------------------------------------
 
     def _take(self) -> tuple[apsw.Connection, list[apsw.Connection]]:
-        """Take a connection, and the pool to return it to."""
+        """Return an idle or new connection, and the list of idle connections to put it back on."""
         with self._lock:
             path, idle = self._path, self._idle
             if idle:
@@ -249,7 +264,7 @@ class StoreReaders:
             connection.close()
 
     def fetch(self, need: Need) -> ReadSet:
-        """Fetch a read set from committed data. Runs on a reader thread."""
+        """Fetch the committed state that deciding a command needs (its read set). Runs on a reader thread."""
         connection, idle = self._take()
         try:
             with _one_snapshot(connection):
@@ -305,10 +320,11 @@ class _EngineFetch(Protocol):
 
 
 class ReadSetFetcher:
-    """Fetches the data that decisions need. User reads never queue on the threads of `pool` or `conditions`.
+    """Fetches the stored state that the state machine needs to decide commands.
 
-    A condition is evaluated on the single thread of `conditions` for at most `BRIEF_MS`. A slower one moves
-    to the store's readers like any expensive read, so that quick conditions do not wait behind it.
+    The workers `pool` and `conditions` are reserved for this purpose, so client reads cannot delay them. An append
+    condition is evaluated on the single thread of `conditions` for at most `BRIEF_MS`. If it takes longer, it is run
+    again on the store's readers, so that quick conditions do not wait behind it.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Reads the state that decisions need from a store's file, during replay and before new entries are decided."""
+"""Reads from a store's file the state needed to decide a command, both for new commands and during replay."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from shoal.types import MAX_VERSION, Query
 
 
 class SqlView:
-    """A store's state after the previous entry, read directly from the writer's connection.
+    """A store's state as of the last applied entry, read directly from the writer's connection.
 
-    Getting that connection flushes buffered rows, so it is done only when SQL is needed. Settling needs no
-    SQL.
+    Accessing that connection flushes buffered rows, so each method accesses it only if it needs SQL. Settling a
+    subscription's events needs no SQL.
     """
 
     def __init__(self, store: StoreDb) -> None:

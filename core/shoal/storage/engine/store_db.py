@@ -1,8 +1,8 @@
-"""One store's SQLite file: applying decisions in order, and the reads of the writer's own connection.
+"""Applies decided changes, in order, to one store's SQLite file, and serves reads on the writer's connection.
 
-Everything here runs on the writer thread, or without concurrency during recovery. Rows are inserted with
-multi-row statements, so apsw releases the GIL once per statement instead of once per row. That determines
-throughput when the event loop is busy on the other core.
+Everything here runs on the writer thread, or without concurrency during recovery. Rows are inserted with multi-row
+statements, so apsw releases the GIL once per statement instead of once per row. Reacquiring the GIL is what limits
+throughput when the event loop is busy on another core.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ _EVENT_COLUMNS = (
     "metadata_type, tags, chain"
 )
 _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
-"""Rows per statement. Any row count needs only a few statements, each of which releases and reacquires the GIL."""
+"""The row counts of the prepared INSERT statements.
+
+Powers of two cover any number of rows with few statements, and thus with few releases of the GIL.
+"""
 _ROW = "(" + ",".join("?" * len(_EVENT_COLUMNS.split())) + ")"
 _MANY_EVENTS = {
     n: f"INSERT INTO event ({_EVENT_COLUMNS}) VALUES {','.join([_ROW] * n)}"  # noqa: S608 - placeholders
@@ -99,7 +102,7 @@ class StoreDb:
         self._sizes: dict[tuple[int, int], int] = {}
         self.rows_inserted = 0
         self.commit_soon = False
-        """Whether there are changes that readers see only after the next commit."""
+        """Whether to commit early, because of a change that readers cannot see until it is committed."""
         try:
             self.reclaiming = self._one("SELECT count(*) FROM reclaim") > 0
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
@@ -134,7 +137,7 @@ class StoreDb:
         return self._subscriptions.states.get(name)
 
     def subscriptions(self) -> dict[str, SubscriptionState]:
-        """All subscriptions as applied, by name."""
+        """Map each subscription's name to its applied state."""
         return dict(self._subscriptions.states)
 
     @property
@@ -148,7 +151,7 @@ class StoreDb:
         """Apply changes in the open transaction. `state` is the store's state after the changes."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
-        if state.deleted_ids:  # never at feature level 1
+        if state.deleted_ids:  # always 0 at feature level 1
             self.db.meta["deleted_ids"] = state.deleted_ids
         appended: list[RowsAppended] = []
         for change in simple_changes(changes):
@@ -185,7 +188,10 @@ class StoreDb:
         self.db.commit(index, term)
 
     def flush(self) -> None:
-        """Write the buffered rows. The row of a busy stream or subscription is written only once per commit."""
+        """Write the buffered rows.
+
+        Buffering lets the row of a busy stream or subscription be written once per commit instead of once per change.
+        """
         if self._moved:
             self.db.connection.executemany(
                 "UPDATE stream SET version=?, chain=?, digest=? WHERE id=?",
@@ -246,7 +252,7 @@ class StoreDb:
                 execute(sql, tuple(flatten.from_iterable(rows[start : start + size])))
                 start += size
         own_times = [(row[OCCURRED_US], row[POSITION]) for row in appended if row[OCCURRED_US] is not None]
-        if own_times:  # never at feature level 1, whose files have no such column
+        if own_times:  # empty at feature level 1, whose files lack `occurred_us`
             self.db.connection.executemany("UPDATE event SET occurred_us=? WHERE position=?", own_times)
         self._index_tags(appended)
         for row in appended:
@@ -255,9 +261,9 @@ class StoreDb:
         self.rows_inserted += len(rows)
 
     def _with_chain(self, changes: list[RowsAppended], rows: list[Row]) -> list[tuple[Any, ...]]:
-        """Build the rows of the event table: the decided values, names replaced by numbers, and the chain values.
+        """Convert `rows` to rows of the event table: replace names by their numeric ids, and add hash chain values.
 
-        It works column by column, because building each row separately would dominate the writer thread's
+        The result is built column by column, because building each row separately would dominate the writer thread's
         time.
         """
         heads = dict(head for change in changes for head in change.heads)
@@ -325,7 +331,7 @@ class StoreDb:
             self._begin_to_reclaim(number, head)
 
     def _put_head(self, stream_id: str, head: Head) -> tuple[int, bytes]:
-        """Write the head of a stream that has lost events. Returns the stream's number and chain value."""
+        """Write a stream's head after a delete or truncation. Returns the stream's row id and hash chain value."""
         self.flush()
         number, chain = self._stream(stream_id, head)
         digest = stream_digest(stream_id, head.version, head.visible_from, head.tombstoned, chain)
@@ -352,7 +358,7 @@ class StoreDb:
             if head.deletion is not None:
                 keep_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        execute(  # a snapshot that is older than the event of its version does not cover it
+        execute(  # delete snapshots that predate the removed event of their version
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
             (change.stream_id, head.visible_from, number),
@@ -368,7 +374,10 @@ class StoreDb:
             self._remove("event_id=? AND stream=?", event_id, number)
 
     def reclaim(self) -> None:
-        """Remove some rows of deleted streams, or expired ids. They are invisible, so this may be arbitrarily slow."""
+        """Remove one batch of the rows of deleted streams or, if there are none, of expired event ids.
+
+        Readers cannot see these rows, so their removal may take any number of calls.
+        """
         self.db.begin()
         found = self.db.connection.execute(
             "SELECT s.id, s.name FROM reclaim r JOIN stream s ON s.id = r.stream LIMIT 1"
@@ -381,7 +390,10 @@ class StoreDb:
             self.db.connection.execute("DELETE FROM reclaim WHERE stream=?", (number,))
 
     def _reclaim_from(self, number: int, head: Head | None) -> bool:
-        """Remove a batch of deleted events, or of a tombstoned stream's ids. Returns whether more may remain."""
+        """Remove a batch of a stream's deleted events. Returns whether more may remain.
+
+        Once a tombstoned stream has no events left, a batch of its retained event ids is removed too.
+        """
         if head is None:
             return False
         count, last = self.db.connection.execute(
@@ -395,7 +407,10 @@ class StoreDb:
         return count == RECLAIM_ROWS or (head.tombstoned and forget_deletion(self.db.connection, number))
 
     def _remove(self, condition: LiteralString, *values: Any) -> None:
-        """Remove events with few statements, since Python code on this thread delays the event loop."""
+        """Remove the events that match `condition`, and update the tag index and the type and tag counts.
+
+        Most of the work is done in SQL, because Python code on this thread delays the event loop.
+        """
         execute, events = self.db.connection.execute, f"FROM event WHERE {condition}"
         for kind, count in execute(f"SELECT type, count(*) {events} GROUP BY +type", values):
             self._type_counts[kind] = self._type_counts.get(kind, 0) - count

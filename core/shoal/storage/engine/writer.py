@@ -27,11 +27,14 @@ from shoal.store.common.ports import ApplyEntry
 BACKLOG_LOW = 2_000
 ROW_BYTES = 1024
 STEP_PAUSE_S = 0.05
-"""The pause between two steps that remove deleted rows or release their space."""
+"""The pause between vacuum steps, which remove deleted rows or release their space."""
 BUSY_FACTOR = 6
-"""The pause is this much longer while entries arrive, because each step competes with the journal for the disk."""
+"""The factor by which the pause between vacuum steps grows while new entries arrive.
+
+Each step competes with the journal for the disk.
+"""
 QUIET_S = 30.0
-"""After this long without an applied entry, the WALs are truncated. Otherwise they would never shrink."""
+"""The WALs are truncated when no entry has been applied for this long. Otherwise they would never shrink."""
 
 
 class Writer:
@@ -73,11 +76,14 @@ class Writer:
         self._vacuum_timer: asyncio.TimerHandle | None = None
         self._broken: BaseException | None = None
         self._stopped = False
-        worker.submit(self._continue_vacuum)  # resume the work of the previous process
+        worker.submit(self._continue_vacuum)  # resume any vacuum that a restart interrupted
 
     @property
     def backlog(self) -> int:
-        """The rows queued but not yet in the transaction. Large rows count as several, because all are in memory."""
+        """The number of rows that are queued but not yet applied.
+
+        The backlog is held in memory, so a large row counts as several.
+        """
         return self._taken - self._done
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
@@ -110,7 +116,7 @@ class Writer:
         await run_job(self._worker, partial(self._raise_file_level, level))
 
     def submit(self, job: Callable[[], object], done: Callable[[Any], None]) -> None:
-        """Run a read on the writer's thread; its connection sees everything applied."""
+        """Run a read on the writer thread, whose connections also see applied but uncommitted entries."""
         self._worker.submit(partial(self._read, job), done)
 
     def stop(self) -> None:
@@ -134,7 +140,7 @@ class Writer:
         if self._engine.commit_due:
             self._commit()
         elif falls_behind(self._engine) or (any(map(_deletes, entries)) and frees_much(self._engine)):
-            # the space may be needed now
+            # Vacuum soon, because the space may be needed now.
             self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
 
     def _commit(self) -> None:
@@ -179,7 +185,7 @@ class Writer:
         return job()
 
     def _guarded(self, job: Callable[[], object], index: int) -> bool:
-        """Run a job for entry `index`. If the disk is full, release the reserve and replay from the journal.
+        """Run `job`. If the disk is full, release the reserve and replay the journal up to entry `index`.
 
         Returns False if the databases cannot continue.
         """
@@ -236,7 +242,7 @@ class Writer:
     # -- on the loop -----------------------------------------------------------------------------
 
     def _schedule_vacuum(self, pause_s: float, step: Callable[[], None]) -> None:
-        """Schedule a vacuum step after a pause. If a step is already scheduled, the earlier one is kept."""
+        """Schedule a vacuum step after `pause_s`. If a step is already scheduled, keep whichever is due first."""
         if self._vacuum_timer is not None:
             if self._vacuum_timer.when() <= self._loop.time() + pause_s:
                 return
@@ -269,7 +275,7 @@ def _deletes(entry: ApplyEntry) -> bool:
 
 
 def _rows_of(entry: ApplyEntry) -> int:
-    """Return an entry's weight in the backlog: its row count, or its size in `ROW_BYTES` if that is greater."""
+    """Return an entry's weight in the backlog: the greater of its row count and its size divided by `ROW_BYTES`."""
     rows = sum(len(getattr(change, "rows", ())) for part in entry.stores for change in part.changes)
     return max(rows, entry.size // ROW_BYTES)
 
@@ -288,7 +294,7 @@ def is_unfinished(engine: Engine) -> bool:
 
 
 def falls_behind(engine: Engine) -> bool:
-    """Whether so many rows arrived since the last vacuum step that a longer pause would let the files grow."""
+    """Return whether new rows arrive so fast that the next vacuum step must run soon to keep the files small."""
     return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
         store.reclaiming for store in engine.stores.values()
     )
@@ -300,7 +306,7 @@ def frees_much(engine: Engine) -> bool:
 
 
 def has_large_wals(engine: Engine) -> bool:
-    """Whether a WAL, or a database file that a checkpoint would truncate, occupies unneeded space."""
+    """Return whether truncation would free space, because a WAL is large or a database has released pages."""
     return any(database.shrunk or database.wal_bytes() > IDLE_WAL_BYTES for database in engine.databases())
 
 

@@ -44,7 +44,7 @@ class _Segment(msgspec.Struct):
     last_index: int
     end: int
     lowest: int = NO_INDEX
-    """The lowest entry index in this segment. Entries of earlier segments from this index on are superseded."""
+    """The lowest entry index in this segment. It supersedes entries at or after that index in earlier segments."""
 
 
 class JournalStats(msgspec.Struct):
@@ -88,7 +88,7 @@ class Journal:
         self.configurations: list[tuple[int, Configuration]] = []
         """The (index, configuration) pairs in the log, starting with the one in effect before the first entry."""
         self.terms: list[tuple[int, int]] = []
-        """(first index, term) of each run of entries of one term."""
+        """A (first index, term) pair for each run of entries with the same term."""
         self.previous_term = 0
         """Term of the entry before `first_index`."""
         self.stats = JournalStats()
@@ -98,7 +98,10 @@ class Journal:
     # -- reading ---------------------------------------------------------------------------------
 
     def read(self, after: int) -> Iterator[Record]:
-        """Iterate in order over the current entries with an index above `after`, reading one segment at a time."""
+        """Iterate in order over the entries after index `after`, reading one segment at a time.
+
+        Entries that a leader has since replaced are skipped.
+        """
         unread, self._unread = self._unread, None
         segments = tuple(self._segments)  # copied, because another thread may drop segments
         return self._read(after, [*map(msgspec.structs.replace, segments)], unread)
@@ -106,7 +109,10 @@ class Journal:
     def _read(
         self, after: int, segments: Sequence[_Segment], unread: Sequence[Record] | None
     ) -> Iterator[Record]:
-        """Read from a snapshot of the segment list. Bytes after each recorded end may be partly written."""
+        """Yield the entries after `after` from `segments`, a copy of the segment list.
+
+        Each segment is read only up to its recorded `end`, because later bytes may be partly written.
+        """
         for place, segment in enumerate(segments):
             current = segment is segments[-1]
             if segment.last_index <= after and not current:
@@ -118,7 +124,7 @@ class Journal:
             yield from (r for r in live_entries(records) if after < r.index < replaced_from)
 
     def term_at(self, index: int) -> int | None:
-        """Return the term of an entry in the log or of the entry just before the log, otherwise None."""
+        """Return the term of the entry at `index`, or None unless `first_index` - 1 <= `index` <= `last_index`."""
         if not self.first_index - 1 <= index <= self.last_index:
             return None
         runs = bisect_right(self.terms, index, key=lambda run: run[0])
@@ -184,7 +190,10 @@ class Journal:
         return elapsed_ns
 
     def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
-        """Start a new segment if a record of this size does not fit. Raises DiskFull (nothing was written)."""
+        """Start a new segment if a record with `payload_bytes` does not fit in the current one.
+
+        Raises DiskFull (nothing was written).
+        """
         if not self.fits(payload_bytes):
             self._roll(record_bytes(payload_bytes), use_reserve=use_reserve)
 
@@ -226,7 +235,7 @@ class Journal:
         return self._segments[-1].end * 2 > self._capacity
 
     def drop_through(self, index: int) -> int:
-        """Remove segments whose entries all have an index of at most `index`. Returns their number.
+        """Remove the segments that contain only entries at or before `index`. Returns how many were removed.
 
         The caller must ensure that those entries are durable in the databases.
         """
@@ -246,7 +255,10 @@ class Journal:
         return len(self._segments) > 1 and self._segments[0].last_index <= index
 
     def surplus_through(self, segments: int) -> int:
-        """Return the last entry that must be dropped to keep at most `segments` segments, or 0 if there is none."""
+        """Return the index to pass to `drop_through` so that at most `segments` segments remain.
+
+        Returns 0 if no segment needs to be dropped.
+        """
         return self._segments[-segments - 1].last_index if len(self._segments) > segments else 0
 
     # -- installing a Raft snapshot --------------------------------------------------------------
@@ -257,10 +269,11 @@ class Journal:
         return self._segment_files.has_spare()
 
     def reset_to(self, index: int, term: int, configuration: Configuration, configuration_index: int) -> None:
-        """Restart the log after an entry that is durable in the databases (Raft paper, figure 13, rule 6).
+        """Make the log continue after entry `index`, the end of an installed snapshot (Raft paper, figure 13, rule 6).
 
-        The hard state is kept, and so are later entries if the log contains that entry. The call is safe to repeat
-        after a power cut. Raises DiskFull (nothing changed) or OSError (the node must stop).
+        That entry must be durable in the databases. The hard state is kept. Later entries are kept only if the log
+        contains an entry with this `index` and `term`. The call is safe to repeat after a power cut. Raises DiskFull
+        (nothing changed) or OSError (the node must stop).
         """
         if self.term_at(index) != term:
             self._replace(index, term, configuration, configuration_index)
@@ -360,7 +373,7 @@ class Journal:
             self.notes += self._segment_files.repair_end(path, self._fd, found)
 
     def _begin_at(self, head: SegmentHead) -> None:
-        """Make this segment the start of the log, and mark all earlier segments for removal."""
+        """Make the segment with header `head` the start of the log, and mark all earlier segments for removal."""
         self._stale += self._segments
         self._segments.clear()
         self.first_index = head.first_index
@@ -372,7 +385,10 @@ class Journal:
 
 
 def head_resets(head: SegmentHead, last_index: int, last_term: int) -> bool:
-    """Whether a segment does not continue the previous entries, because a Raft snapshot reset the log (`reset_to`)."""
+    """Return whether the segment with header `head` restarts the log instead of continuing it.
+
+    That happens when `reset_to` installs a Raft snapshot.
+    """
     return (head.first_index - 1, head.last_term) != (last_index, last_term)
 
 
@@ -385,10 +401,10 @@ def open_journal(
     floor_bytes: int,
     may_create: bool,
 ) -> Journal:
-    """Open the journal and truncate a torn tail, or create an empty journal if `may_create` is set.
+    """Open the journal and truncate a torn tail. If there is no journal and `may_create` is set, create one.
 
     Raises JournalCorrupt if a durable record is damaged or missing. Raises StorageError if there is no journal and
-    `may_create` is false, which means that the databases hold data.
+    `may_create` is false. The caller passes false when the databases already hold data.
     """
     files.mkdir(directory)
     files.sync_dir(directory.parent)

@@ -39,7 +39,7 @@ ALIGNMENT = 8
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True):
-    """The writer of a segment: cluster, node, and the incarnation of its data directory (128 random bits)."""
+    """Identifies the cluster, node and data directory that wrote a segment. `incarnation` is 128 random bits."""
 
     cluster_id: str
     node_id: str
@@ -47,7 +47,10 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
-    """The segment header, which suffices to start without any older segment. `size` is in bytes."""
+    """A segment's header. `size` is the size of the segment in bytes.
+
+    The header holds enough Raft state to open the log without any older segment.
+    """
 
     identity: Identity
     sequence: int
@@ -61,7 +64,7 @@ class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """A record as read back; `offset` and `end` are its place in the segment."""
+    """A record read from a segment. It occupies the bytes from `offset` to `end`."""
 
     kind: Kind
     index: int
@@ -98,7 +101,10 @@ _head_decoder = msgspec.msgpack.Decoder(SegmentHead)
 
 
 def encode_head(head: SegmentHead) -> tuple[bytes, int]:
-    """The header block, and its checksum (salt and first chain value of the records)."""
+    """Return the encoded header block and its checksum.
+
+    The checksum serves as the salt of the segment's records, and as the `chain` field of the first record.
+    """
     body = _encode(head)
     checksum = xxh3_64(body)
     lead = _HEADER_LEAD.pack(MAGIC, FORMAT, 0, len(body), checksum)
@@ -109,7 +115,7 @@ def encode_head(head: SegmentHead) -> tuple[bytes, int]:
 
 
 def decode_head(block: bytes | memoryview) -> tuple[SegmentHead, int]:
-    """Inverse of `encode_head`. Raises SegmentError for anything else."""
+    """Decode a header block, and return the header and its checksum. Raises SegmentError if the block is invalid."""
     if len(block) < HEADER_BYTES:
         raise SegmentError("segment is shorter than its header")
     magic, version, _, length, checksum = _HEADER_LEAD.unpack_from(block)
@@ -127,14 +133,14 @@ def decode_head(block: bytes | memoryview) -> tuple[SegmentHead, int]:
 
 
 def record_bytes(payload_length: int) -> int:
-    """Size on disk of a record with a payload of that length."""
+    """Return the size on disk of a record whose payload has `payload_length` bytes."""
     return RECORD_OVERHEAD + payload_length + -payload_length % ALIGNMENT
 
 
 def encode_record(
     kind: Kind, index: int, term: int, payload: bytes, *, synced_to: int, chain: int, salt: int
 ) -> tuple[bytes, int]:
-    """A record's bytes, and its checksum: the chain value of the next one."""
+    """Return the encoded record and its checksum, which becomes the `chain` field of the next record."""
     head = RECORD_HEAD.pack(RECORD_MAGIC, len(payload), index, term, synced_to, chain, kind)
     checksum = xxh3_64(payload, xxh3_64(head, salt))
     padding = b"\0" * (-len(payload) % ALIGNMENT)
@@ -172,11 +178,10 @@ def _valid_after(data: bytes, offset: int, salt: int) -> Iterator[Record]:
 
 
 def scan(data: bytes, *, last: bool) -> Scan:
-    """Read a whole segment; zeros at the end of the file may be left out.
+    """Parse the bytes of a whole segment. `data` may omit the zeros at the end of the file.
 
-    `last` is false if a later segment exists, which proves that all of this segment was durable.
-
-    Raises SegmentError when the header is damaged.
+    `last` is false if a later segment exists, which proves that all of this segment was durable. Raises SegmentError
+    when the header is damaged.
     """
     head, salt = decode_head(memoryview(data)[:HEADER_BYTES])
     view = memoryview(data)
@@ -185,7 +190,7 @@ def scan(data: bytes, *, last: bool) -> Scan:
     while True:
         found = _record_at(view, offset, salt)
         if found is None and len(data) < head.size and data[offset : offset + 4] == RECORD_MAGIC:
-            data = data.ljust(head.size, b"\0")  # its last bytes may be the zeros that were left out
+            data = data.ljust(head.size, b"\0")  # the record may end in zeros that `data` omits
             view = memoryview(data)
             found = _record_at(view, offset, salt)
         if found is None or found[1] != chain:
@@ -200,7 +205,7 @@ def scan(data: bytes, *, last: bool) -> Scan:
 
 
 def live_entries(records: Iterable[Record]) -> list[Record]:
-    """The entries among the records that no later record overwrites."""
+    """Return the records that are log entries, except those that a later record replaces."""
     entries: list[Record] = []
     for record in records:
         if not record.kind.is_entry:

@@ -1,7 +1,7 @@
-"""The files of the journal: creates, reads, repairs and removes segments so that a power cut is safe at any time.
+"""Creates, reads, repairs and removes the journal's segment files, so that a power cut is safe at any time.
 
-Their format is in `shoal.storage.journal.segment`, and what their records mean for the log in
-`shoal.storage.journal.journal`.
+`shoal.storage.journal.segment` defines the file format. `shoal.storage.journal.journal` builds the Raft log from the
+records.
 """
 
 from __future__ import annotations
@@ -50,14 +50,17 @@ class SegmentFiles:
         return found
 
     def read(self, path: Path, end: int, *, last: bool) -> list[Record]:
-        """The records before byte `end`. Raises JournalCorrupt."""
+        """Return the segment's records that lie before byte offset `end`. Raises JournalCorrupt."""
         found = scan(self._files.read(path)[:end], last=last)
         if found.corrupt_at is not None:
             raise _corrupt(path, found.corrupt_at)
         return found.records
 
     def repair_end(self, path: Path, fd: int, found: Scan) -> list[str]:
-        """Truncate a torn record from the last segment and restore its size. Returns messages for the operator."""
+        """Cut a torn record off the last segment, and restore the file to its preallocated size.
+
+        Returns messages for the operator.
+        """
         notes: list[str] = []
         missing = found.head.size - self._files.size(path)
         if missing > 0:
@@ -81,11 +84,11 @@ class SegmentFiles:
         return self._files.free_bytes(self._directory) >= size
 
     def has_spare(self) -> bool:
-        """Whether the spare exists."""
+        """Return whether the spare, the preallocated file for the next segment, exists."""
         return SPARE in self._files.names(self._directory)
 
     def prepare_spare(self, size: int, floor_bytes: int) -> None:
-        """Allocate the spare, unless it exists or fewer than `floor_bytes` would stay free."""
+        """Preallocate the file for the next segment, unless it exists or would leave less than `floor_bytes` free."""
         path = self._directory / SPARE
         if self.has_spare() or not self.has_space(size + floor_bytes):
             return

@@ -1,6 +1,7 @@
-"""Translates a read's filter to SQL. One index range drives each statement, whatever the size of the store.
+"""Translates a read's filter to SQL.
 
-The SQL fragments refer to an event as `e`, its stream as `s` and its type as `t`.
+A filter becomes one or more *branches*. Each branch is a statement that scans a single index range, however large the
+store is. The SQL fragments refer to an event as `e`, its stream as `s` and its type as `t`.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ def in_order(bounds: Bounds) -> str:
 
 
 def fields(connection: apsw.Connection) -> str:
-    """The columns of a row, after the name of its stream (shoal.model.rows.Row)."""
+    """Return the SQL column list for a `shoal.model.rows.Row`, without the first column, the stream name."""
     return f"{_FIELDS}, {'e.occurred_us' if has_times(connection) else 'NULL'}"
 
 
@@ -47,14 +48,14 @@ def happened_at(connection: apsw.Connection) -> str:
 
 
 def happened_in(connection: apsw.Connection, span: Span | None) -> tuple[str, tuple[int, ...]]:
-    """The condition on an event's time, and its arguments."""
+    """Return an SQL condition that limits an event's time to `span`, and the arguments of that condition."""
     if span is None:
         return "", ()
     return f" AND {happened_at(connection)} BETWEEN ? AND ?", span
 
 
 def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Branch]:
-    """Return the distinct branches of all query items, or a single full scan if every event matches."""
+    """Return the distinct index scans (branches) that answer `selection`, or one full scan if all events match."""
     items = items_of(selection)
     if items is None:
         return [(EVERYTHING, ())]
@@ -62,7 +63,11 @@ def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Br
 
 
 def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
-    """FROM clauses, each led by one index range: the rarest of the item's tags, or its types."""
+    """Return the FROM clauses, with their arguments, that find the events matching `item`.
+
+    Each clause scans one index range. There is either one clause for the item's rarest tag, or one for each of its
+    types, whichever covers fewer events.
+    """
     types = _numbers(connection, "type", item.types)
     tags = _numbers(connection, "tag", item.tags)
     if len(tags) < len(set(item.tags)) or (item.types and not types):
@@ -84,7 +89,8 @@ def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
 def _having_tags(driver: str, tags: Sequence[int]) -> tuple[str, str, tuple[int, ...]]:
     """Return the joins, the condition and their arguments that select events with all of `tags`.
 
-    The rarest tags are joined, with one lookup each. The others are counted, because SQLite joins at most 64 tables.
+    SQLite joins at most 64 tables. So only the rarest tags get a join each, and a subquery checks the others by
+    counting how many of them the event has.
     """
     joined, counted = tags[:_JOINED_TAGS], tags[_JOINED_TAGS:]
     joins = "".join(
@@ -140,9 +146,10 @@ def select(
 
 
 def version_after(connection: apsw.Connection, stream_id: str, position: int) -> int | None:
-    """Return the stream's first version after a position, or else its next version. None for an unknown stream.
+    """Return the version of the stream's first event after `position`, or None if the stream is unknown.
 
-    This is a binary search, since versions grow with positions.
+    If there is no such event, return the version that the next event will have. This is a binary search, since versions
+    grow with positions.
     """
     found = connection.execute("SELECT id, version FROM stream WHERE name = ?", (stream_id,)).fetchone()
     if found is None:
@@ -164,7 +171,7 @@ def version_after(connection: apsw.Connection, stream_id: str, position: int) ->
 
 
 def page_of(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
-    """One page of rows, and the position up to which the page is complete."""
+    """Return one page of `rows`, and the last position that the page covers."""
     taken, full = take(rows, bounds.max_bytes)
     if full or len(taken) == bounds.limit:
         return taken, taken[-1][POSITION]
@@ -172,7 +179,7 @@ def page_of(rows: Iterable[Any], bounds: Bounds) -> tuple[list[Row], int]:
 
 
 def glob_literal(text: str) -> str:
-    """Text as a GLOB pattern that matches only itself."""
+    """Escape `text` to make a GLOB pattern that matches only that text."""
     return "".join(f"[{c}]" if c in "*?[" else c for c in text)
 
 
@@ -182,12 +189,12 @@ def glob(pattern: str) -> str:
 
 
 def globs(patterns: Iterable[str]) -> str:
-    """Patterns as the argument of `in_scope`."""
+    """Encode stream patterns as the JSON array of GLOB patterns that `in_scope` expects."""
     return json.dumps([*map(glob, patterns)])
 
 
 def in_scope(parameter: str) -> str:
-    """SQL for whether the stream `s` matches one of the patterns in a parameter."""
+    """Return an SQL condition that stream `s` matches one of the GLOB patterns in the SQL parameter `parameter`."""
     return f"EXISTS (SELECT 1 FROM json_each({parameter}) WHERE s.name GLOB value)"  # noqa: S608 - constants
 
 
@@ -197,9 +204,11 @@ COST: Final = (
     "(length(e.data) * iif(e.content_type IS NULL, 1, 8) "
     "+ ifnull(length(e.metadata), 0) * iif(e.metadata_type IS NULL, 1, 8))"
 )
-"""The work of reading an event, in bytes of JSON. Other payloads count more, because Python has to decode CBOR.
+"""SQL for the cost of reading an event, in bytes of JSON.
 
-SQLite computes this from the header of a row, without reading the payloads."""
+A payload that is not JSON counts eightfold, because Python has to decode CBOR. SQLite computes the cost from the row
+header, without reading the payloads.
+"""
 
 VISIBLE: Final = (
     f"{READABLE} AND (:system OR substr(s.name, 1, 1) <> '$') "  # noqa: S608 - constants
@@ -207,7 +216,7 @@ VISIBLE: Final = (
     "AND (s.name NOT IN (SELECT key FROM json_each(:hidden)) "
     "OR e.version >= (SELECT value FROM json_each(:hidden) WHERE key = s.name))"
 )
-"""The event is not deleted, and the caller may see its stream."""
+"""An SQL condition: the event is not deleted, and the caller may see its stream."""
 
 
 def visible_arguments(view: ScanView) -> dict[str, Any]:
@@ -220,5 +229,5 @@ def visible_arguments(view: ScanView) -> dict[str, Any]:
 
 
 def scalar(connection: apsw.Connection, sql: str, **arguments: Any) -> Any:
-    """The only value that a statement returns, or None if it returns no row."""
+    """Run a statement that selects a single value, and return that value, or None if there is no row."""
     return connection.execute(sql, arguments).get

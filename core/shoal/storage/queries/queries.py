@@ -58,15 +58,20 @@ _SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata
 FIRST_RANGE = 4_096
 """The number of positions in the first range that `first_match` searches."""
 SCAN_ROWS = 20_000
-"""The number of rows scanned per page when the only filter is a stream pattern. `next` then points past them."""
-SCOPED_POSITIONS = 100_000
-"""Positions searched per page for types or tags in some streams, because the indexes also list those of all others.
+"""The number of rows scanned per page when the only filter is a stream pattern.
 
-Counting index entries instead would let `next` reveal how many events of the other streams match."""
+The page's `next` cursor points past the scanned rows.
+"""
+SCOPED_POSITIONS = 100_000
+"""The number of positions searched per page when a token limited to some streams reads by type or tag.
+
+A limit is needed because the type and tag indexes also list the events of all other streams. It applies to positions,
+not to index entries, so that the `next` cursor does not reveal how many events of the other streams match.
+"""
 
 
 def head(connection: apsw.Connection, stream_id: str) -> Head | None:
-    """A stream's head as committed."""
+    """Return a stream's head as stored in the file, or None if the stream is unknown."""
     found = connection.execute(
         "SELECT id, version, visible_from, tombstoned FROM stream WHERE name=?", (stream_id,)
     ).fetchone()
@@ -88,7 +93,7 @@ def last_event_us(connection: apsw.Connection) -> int | None:
 def stored_ids(
     connection: apsw.Connection, stream_id: str, event_ids: Sequence[bytes | str]
 ) -> dict[bytes | str, StoredId]:
-    """Look up event ids in a stream, including the remembered ids of removed events."""
+    """Look up event ids in a stream, including the ids of removed events that are retained for deduplication."""
     stream = connection.execute("SELECT id, visible_from FROM stream WHERE name=?", (stream_id,)).fetchone()
     if stream is None:
         return {}
@@ -107,7 +112,7 @@ def stored_ids(
 def stream_rows(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds
 ) -> list[Row]:
-    """Events of one stream with versions `low` to `high`; `bounds` gives order, count and bytes."""
+    """Return a stream's events with versions `low` to `high`. `bounds` sets the order and the row and byte limits."""
     return _stream_rows(connection, stream_id, low, high, bounds, None)[0]
 
 
@@ -158,7 +163,10 @@ def stream_rows_within(
 
 
 def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
-    """Return the total size and the last positions, by type and tag, of the events with versions `low` to `high`."""
+    """Describe what removing the stream's versions `low` to `high` would remove.
+
+    The result has the total size of those events, and their last position overall, per type and per tag.
+    """
     chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
     arguments = (stream_id, low, high)
     types: list[tuple[str, int, int]] = [
@@ -214,7 +222,10 @@ def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bou
 
 
 def _scan(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
-    """All events in position order; with a pattern, at most SCAN_ROWS of them per page."""
+    """Return one page of events by scanning in position order.
+
+    If streams are filtered by a pattern or a scope, the page scans at most `SCAN_ROWS` positions.
+    """
     if selection.stream_pattern is not None or scope_of(selection):
         bounds = bounds.first(SCAN_ROWS)
     rows = connection.execute(
@@ -231,12 +242,15 @@ def first_match(
     hidden: Mapping[str, int] = MappingProxyType({}),
     removed: Removed = NOTHING_REMOVED,
 ) -> Hit | None:
-    """The readable event of the lowest position from `low` to `high` that the query matches.
+    """Return the first readable event from position `low` to `high` that matches `query`, or None.
 
-    `hidden` gives the first readable version of streams whose deletes are not in the file yet. The search
-    covers ever wider ranges of positions, so for each query item the cost depends on the distance to the
-    match. If no readable event matches, a removed one may be returned; `removed` describes removals that are
-    not in the file.
+    If no readable event matches, the result may refer to a removed event that could have matched.
+
+    Two arguments describe changes that are not in the file yet. `hidden` maps each newly deleted stream to its first
+    readable version, and `removed` describes newly removed events.
+
+    The search covers ever wider ranges of positions, so for each query item the cost depends on the distance to the
+    match.
     """
     selection = EventFilter(query=query, system=True)
     (last,) = connection.execute("SELECT max(position) FROM event").fetchone() or (None,)
@@ -294,7 +308,10 @@ def _first_in(
 def events_of_id(
     connection: apsw.Connection, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
 ) -> list[Row]:
-    """Readable events of that id, in any stream or in one. With `patterns`, only in streams that match one."""
+    """Return the readable events with `event_id`, from all streams unless `stream_id` names one.
+
+    If `patterns` is not empty, only streams that match one of the patterns are searched.
+    """
     sql = f"SELECT s.name, {fields(connection)} FROM event e {JOINS} WHERE e.event_id = ? AND {READABLE}"  # noqa: S608
     arguments: tuple[Any, ...] = (event_id,)
     if stream_id is not None:
@@ -317,7 +334,8 @@ def streams(
 ) -> list[StreamInfo]:
     """Readable streams sorted by id."""
     sql = "SELECT name, version FROM stream WHERE version >= visible_from AND tombstoned = 0"
-    # SQLite does not derive a range of the index from a GLOB argument. No UTF-8 text has the byte FF.
+    # Give SQLite an explicit index range, which it cannot derive from a bound GLOB pattern. The byte FF is an upper
+    # bound, because UTF-8 text never contains it.
     start = max(prefix, re.split(r"[*?]", pattern or "")[0], key=len)
     sql += " AND name >= max(?1, ?2) AND name < ?1 || x'ff' AND name <> ?2 AND name GLOB ?3"
     arguments = [start, after or "", glob_literal(prefix) + "*"]
@@ -336,7 +354,11 @@ def snapshots(
     version: int | None,
     latest: bool,  # noqa: FBT001 - called through a queue, by position
 ) -> list[Snapshot]:
-    """The snapshots since a stream was last created, ascending: all, the one at a version, or the latest up to it."""
+    """Return a stream's snapshots in ascending order, ignoring those from before it was last recreated.
+
+    With `latest`, return only the latest snapshot, at or before `version` if that is given. Without `latest`, return
+    the snapshot at exactly `version`, or all snapshots if `version` is None.
+    """
     found = head(connection, stream_id)
     if found is not None and not found.live:
         return []
@@ -350,7 +372,10 @@ def snapshots(
 
 
 def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int]:
-    """Return the size of each usable snapshot by ascending version, without reading the payloads."""
+    """Map the version of each of the stream's current snapshots to its size, in ascending order.
+
+    The payloads are not read.
+    """
     found = head(connection, stream_id)
     if found is not None and not found.live:
         return {}
@@ -363,9 +388,10 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
 
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
-    """Return the latest snapshot up to version `last` that was saved after the event of its version.
+    """Return the latest snapshot at or before version `last` that covers the event of the same version.
 
-    The state machine gives each event a later time than all snapshots saved before it, so the times show the order.
+    A snapshot covers that event if it was saved after the event. Timestamps show this order, because the state machine
+    gives each event a later timestamp than all snapshots saved before it.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:
@@ -382,9 +408,9 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
 def parked_rows(
     connection: apsw.Connection, name: str, after: int, count: int, max_bytes: int
 ) -> tuple[list[tuple[Row, str, int, bool]], bool]:
-    """A subscription's readable parked events after a position, with reason, failure count and replay flag.
+    """Return a subscription's readable parked events after position `after`, and whether there may be more.
 
-    Also returns whether there may be more.
+    Each event is returned as (row, reason, failure count, whether it is being replayed).
     """
     rows = connection.execute(
         f"SELECT s.name, {fields(connection)}, p.reason, p.attempts, p.replaying "  # noqa: S608 - constants
@@ -408,7 +434,10 @@ def parked_positions(
 def parked_in_range(
     connection: apsw.Connection, name: str, after: int, through: int, count: int
 ) -> dict[int, str]:
-    """Map the positions of a subscription's parked events in a range to their streams, except for those in replay."""
+    """Map the position of each parked event after `after` and up to `through` to the event's stream.
+
+    At most `count` events of subscription `name` are included. Events that are being replayed are left out.
+    """
     rows = connection.execute(
         "SELECT position, stream FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
         "AND NOT replaying ORDER BY position LIMIT ?",
@@ -418,7 +447,10 @@ def parked_in_range(
 
 
 def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
-    """The first earlier position that is parked, and not being replayed, in the stream of a parked event."""
+    """Return the position of the earliest parked event that precedes the one at `position` in the same stream.
+
+    Events that are being replayed are ignored. Returns None if there is no such event.
+    """
     first: int | None = connection.execute(
         "SELECT min(position) FROM parked WHERE subscription = ?1 AND position < ?2 AND NOT replaying "
         "AND stream = (SELECT stream FROM parked WHERE subscription = ?1 AND position = ?2)",
@@ -428,7 +460,7 @@ def parked_before(connection: apsw.Connection, name: str, position: int) -> int 
 
 
 def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
-    """Return (position, stream, failures) for the subscription's parked events after `after` that are in replay."""
+    """Return (position, stream, failure count) for each parked event after `after` that is being replayed."""
     rows: list[tuple[int, str, int]] = [
         *connection.execute(
             "SELECT position, stream, attempts FROM parked INDEXED BY parked_replaying "
@@ -448,7 +480,7 @@ def parked_count(connection: apsw.Connection, name: str) -> int:
 
 
 def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
-    """How many events of each stream a subscription has parked."""
+    """Map each stream to the number of its events that subscription `name` has parked."""
     return Counter(
         stream
         for (stream,) in connection.execute("SELECT stream FROM parked WHERE subscription = ?", (name,))
@@ -458,11 +490,12 @@ def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
 def events_at(
     connection: apsw.Connection, positions: Iterable[int], max_bytes: int
 ) -> tuple[list[Row], int | None]:
-    """Return the readable events at `positions` in ascending order, and the last position read if the page is full.
+    """Return the readable events at `positions` in ascending order, and the position at which reading stopped.
 
-    Reading stops after `max_bytes`, but includes at least one event. The position is None if all events were read.
+    Reading stops after `max_bytes`, but includes at least one event. The returned position is None if reading did not
+    stop early.
     """
-    # A cross join keeps the order of the list; SQLite would copy the rows into a table to sort them.
+    # CROSS JOIN preserves the order of the list. With ORDER BY, SQLite would copy the rows into a table to sort them.
     rows = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM json_each(?) j CROSS JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608 - constants
         f"WHERE {READABLE}",
@@ -481,7 +514,10 @@ _NOT_HIDDEN = (
 def matching_positions(
     connection: apsw.Connection, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
 ) -> list[int]:
-    """Return the first positions that a selector matches, without reading payloads. `hidden` is as in `first_match`."""
+    """Return the first positions within `bounds` whose events match `selector`, without reading payloads.
+
+    `hidden` is as in `first_match`.
+    """
     if (stream_id := selector.stream_id) is None:
         deleted = (json.dumps(hidden),) * 2
         statements = [

@@ -1,4 +1,4 @@
-"""Finds events by a value in their metadata. No index has it, so a page scans a limited range of positions."""
+"""Finds events by a metadata value. Metadata is not indexed, so each page scans a limited range of positions."""
 
 from __future__ import annotations
 
@@ -44,9 +44,10 @@ def related_rows(
 
 
 def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bounds:
-    """The first positions of `bounds`, as many as one page may scan, and at least one.
+    """Narrow `bounds` to the positions that one page may scan, keeping at least one position.
 
-    Events outside the scope are not read and do not count, so that `next` says nothing about their sizes.
+    Events outside the token's scope are not read and do not count towards the byte limit. The page's `next` cursor
+    therefore reveals nothing about their sizes.
     """
     sql = f"SELECT total({COST}) FROM event e WHERE {_WITH_METADATA} AND {_IN_SCOPE}"  # noqa: S608 - constants
     cost = partial(scalar, connection, sql, globs=globs(view.scope.patterns))
@@ -61,7 +62,10 @@ def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bou
 def _likely_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> Iterable[Row]:
-    """Return the stored rows that may be related. For CBOR, SQLite can only check that the value occurs somewhere."""
+    """Return the stored rows whose metadata may match `relation`.
+
+    The result can include false positives: in CBOR metadata, SQLite can only check that the value occurs somewhere.
+    """
     rows: Iterable[Row] = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM event e NOT INDEXED {JOINS} WHERE {_WITH_METADATA} "  # noqa: S608 - constants
         f"AND CASE WHEN NOT {_IN_SCOPE} THEN 0 "

@@ -34,11 +34,14 @@ from shoal.types import CBOR, decode_payload
 _INFINITY: Final = "9e999"
 SUGGESTED_FIELDS: Final = 20
 SUGGESTING_BYTES: Final = 64 * 1024
-"""Fields are not suggested from larger data, which would take long to search."""
+"""The maximum size of a payload from which field names are suggested. A larger one would take long to search."""
 
 
 class _Events(NamedTuple):
-    """The stored events of a series: the SQL after FROM, its arguments, and the SQL for the time of an event."""
+    """SQL that selects the stored events of a series.
+
+    `source` is the text after FROM, `arguments` are its parameters, and `time` is the expression for an event's time.
+    """
 
     source: str
     arguments: dict[str, Any]
@@ -46,7 +49,7 @@ class _Events(NamedTuple):
 
 
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
-    """Compute a numeric field over time, from a sample if the events exceed the row or byte limit."""
+    """Compute the time series of a numeric field. If the events exceed the row or byte limit, use a sample."""
     positions, sampled = candidates(connection, view, query)
     condition, arguments = matching(connection, view, query)
     arguments["positions"] = json.dumps(positions)
@@ -104,7 +107,7 @@ def _decoded(
 def _grouped_json(
     connection: apsw.Connection, events: _Events, fields: Fields, intervals: Intervals
 ) -> Iterator[Summary]:
-    """A summary of the JSON events of each interval."""
+    """Yield one summary per time interval of the events with JSON data, computed in SQLite."""
     paths = {name: _json_paths(name, path) for name, path in fields._asdict().items()}
     texts = ", ".join(f"{_text_at(each)} AS {name}" for name, each in paths.items())
     numbers = ", ".join(f"{_number_in(name)} AS {name}" for name in paths)
@@ -133,7 +136,10 @@ def _grouped_json(
 
 
 def _json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
-    """The paths in SQLite's notation that `path` may mean, as named arguments. A number is a key or an array index."""
+    """Return the SQLite JSON paths that `path` may mean, as named SQL arguments.
+
+    There can be several, for example because a numeric step may be an object key or an array index.
+    """
     if path is None:
         return {}
     tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in meanings(path))
@@ -151,7 +157,10 @@ def _text_at(paths: dict[str, str]) -> str:
 
 
 def _number_in(text: str) -> str:
-    """Return SQL that converts a JSON text, plain or `{"$sum": n}`, like `number_at`. It is NULL for other values."""
+    """Return SQL that converts the JSON expression `text` to a number, as `number_at` does.
+
+    The JSON may be a plain value or `{"$sum": n}`. The SQL yields NULL if the value does not represent a number.
+    """
     summed = f"({text} -> '$.$sum')"
     number = (
         f"CASE WHEN {text} < '{{' THEN {_digits(text)} "
@@ -161,14 +170,19 @@ def _number_in(text: str) -> str:
 
 
 def _digits(text: str) -> str:
-    """SQL for the digits of the number that a JSON text counts as. It follows `shoal.model.reads.series.number_in`."""
-    # Calling that function would acquire the GIL for each row, and SQLite has no regular expressions.
+    """Return SQL that extracts the numeric text from the JSON expression `text`, or yields NULL if there is none.
+
+    Numbers, booleans and numeric strings are accepted, as in `shoal.model.reads.series.number_in`.
+    """
+    # Match decimals with GLOB, because SQLite has no regular expressions and a Python function would acquire the GIL
+    # for each row.
     decimal = (
         "(ltrim(word, '+-') GLOB '[0-9]*' OR ltrim(word, '+-') GLOB '.[0-9]*') AND word GLOB '*[0-9.]' "
         "AND word NOT GLOB '*[^0-9.eE+-]*' AND word NOT GLOB '*[^eE][+-]*' "
         "AND word NOT GLOB '*[.eE]*.*' AND word NOT GLOB '*[eE]*[eE]*'"
     )
-    # The first character identifies the type of a JSON text much faster than json_type(). GLOB would stop at a NUL.
+    # Tell the JSON type by its first character, which is much faster than json_type(). Strings with a NUL are rejected,
+    # because GLOB would stop matching there.
     return (
         f"CASE WHEN {text} BETWEEN '-' AND ':' THEN {text} WHEN {text} = 'true' THEN 1 WHEN {text} = 'false' THEN 0 "  # noqa: S608 - constants
         f"WHEN {text} < '#' AND length({text} ->> '$') <= {NUMBER_CHARACTERS} AND NOT instr({text}, '\\u0000') THEN "

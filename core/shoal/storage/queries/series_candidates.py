@@ -1,6 +1,7 @@
-"""Finds the positions that a series reads: all that may match if they are few and small enough, otherwise a sample.
+"""Chooses the positions of the events from which a series is computed.
 
-Lists of positions go to and from SQLite as JSON, because each row that is returned has to acquire the GIL.
+All events that may match are chosen if they fit within `EXACT_ROWS` and `EXACT_BYTES`. Otherwise a sample is chosen.
+Lists of positions go to and from SQLite as JSON, because each returned row would have to acquire the GIL.
 """
 
 from __future__ import annotations
@@ -31,27 +32,37 @@ from shoal.store.common.ports import ScanView, Scope
 EXACT_ROWS: Final = 100_000
 EXACT_BYTES: Final = 128 * 1024 * 1024
 SURVEY_ROWS: Final = 2_000
-"""The number of rows sampled evenly over the index. Their times determine where the other rows are sampled."""
+"""The number of rows in the first round of sampling, which is spread evenly over the index.
+
+The times of these rows determine where the second round samples.
+"""
 SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
 MAX_RANGES: Final = 256
-"""The maximum number of separate position ranges from the time index. All earlier positions form one more range."""
+"""The maximum number of separate position ranges taken from the time index, newest first.
+
+If there are more, all earlier positions are merged into one extra range.
+"""
 
 LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
 
 
 class _IndexPart(NamedTuple):
-    """The entries of the type or stream with the id `number`, whose `key` is in one of the descending `ranges`."""
+    """A part of the type index or the stream index.
+
+    The part consists of the index entries whose `column` equals `number` and whose `key` column lies in one of
+    `ranges`. The ranges are in descending order.
+    """
 
     column: str
     number: int | None
     key: str
     ranges: list[range]
     only: str = ""
-    """A further condition, which leaves out the entries of streams outside the caller's scope."""
+    """An extra SQL condition that excludes the streams outside the caller's scope."""
 
     def newest_first(self, condition: str) -> str:
-        """SQL for the positions of the entries whose key meets a condition."""
+        """Return SQL that selects the positions of the index entries whose key meets `condition`, newest first."""
         return (
             f"SELECT position FROM event INDEXED BY event_by_{self.column} "  # noqa: S608 - constants
             f"WHERE {self.column} = :number AND {self.key} {condition}{self.only} ORDER BY {self.key} DESC"
@@ -59,7 +70,7 @@ class _IndexPart(NamedTuple):
 
 
 def matching(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> tuple[str, dict[str, Any]]:
-    """The joins and the condition for an event `e` to belong to the series, and their arguments."""
+    """Return the SQL joins and WHERE clause that select the series' events, and the arguments of that SQL."""
     sql = (
         f"{JOINS} WHERE (:type IS NULL OR t.name = :type) AND (:stream IS NULL OR s.name = :stream) "
         f"AND {VISIBLE} AND {happened_at(connection)} BETWEEN :since_us AND :until_us"
@@ -88,7 +99,7 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
 
 
 def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list[range]:
-    """The positions up to `base` that may have events of the span, the latest range first."""
+    """Return the ranges of positions up to `base` that may contain events in `span`, latest range first."""
     ranges: list[range] = []
     found = islice(candidate_ranges(connection, span, 1, base, backward=True), MAX_RANGES + 1)
     for index, (low, high, _) in enumerate(found):
@@ -100,13 +111,13 @@ def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list
 def _index_parts(
     connection: apsw.Connection, query: SeriesQuery, ranges: list[range], only: str
 ) -> list[_IndexPart]:
-    """The parts of the stream index and of the type index, either of which has all events of the series."""
+    """Return the parts of the stream index and the type index to choose from. Each covers the whole series."""
     parts = []
     if query.stream_id is not None:
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
         versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        # Skipping the other streams in the type index may be what made the full query too slow.
+        # Avoid the type index: skipping its out-of-scope entries may be why the unsampled query was too slow.
         if only and query.only_sample:
             return parts
     if query.event_type is not None:
@@ -121,7 +132,7 @@ def _versions(connection: apsw.Connection, stream_id: str, positions: range) -> 
 
 
 def _listed(connection: apsw.Connection, part: _IndexPart) -> list[int]:
-    """The positions, descending, and at most one more than `EXACT_ROWS`. Only the index is read."""
+    """Return up to `EXACT_ROWS` + 1 positions of `part`, in descending order. Only the index is read."""
     sql = (
         f"SELECT json_group_array(position) FROM ({part.newest_first('BETWEEN :low AND :high')} LIMIT :left)"  # noqa: S608 - constants
     )
@@ -154,8 +165,11 @@ def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[i
 
 
 def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -> list[int]:
-    """The position of the entry at or before each key, thinned out evenly until they fit in `SAMPLE_BYTES`."""
-    # Each search ends at the key before it, so that entries which `only` leaves out are passed once.
+    """Return the position of the nearest index entry at or before each of `keys`.
+
+    The result is thinned out evenly until its events fit in `SAMPLE_BYTES`.
+    """
+    # Stop each search at the previous key, so that the entries that `part.only` excludes are scanned only once.
     newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
     sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
     gaps = json.dumps([*pairwise([0, *sorted(keys)])])
@@ -168,7 +182,10 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
 def _newest(
     connection: apsw.Connection, view: ScanView, query: SeriesQuery, positions: Sequence[int]
 ) -> list[int]:
-    """The first of the descending positions that belongs to the series, if it is found within `EXACT_BYTES`."""
+    """Return a list with the position of the series' newest event, searching `positions` in descending order.
+
+    The list is empty if no event matches within the first `EXACT_BYTES` of payloads.
+    """
     condition, arguments = matching(connection, view, query)
     rows = connection.execute(
         f"SELECT e.position FROM (SELECT e.position, sum({COST}) OVER (ROWS UNBOUNDED PRECEDING) - {COST} AS spent "  # noqa: S608 - constants
@@ -179,7 +196,10 @@ def _newest(
 
 
 class OwnStreams(NamedTuple):
-    """The streams in a token's scope: an SQL condition on the table `event`, and their number of readable events."""
+    """The streams in a token's scope.
+
+    `condition` is SQL that limits the `event` table to these streams. `events` is their number of readable events.
+    """
 
     condition: str
     events: int
@@ -187,9 +207,10 @@ class OwnStreams(NamedTuple):
     def positions(
         self, connection: apsw.Connection, event_type: str | None, ranges: Sequence[range]
     ) -> list[int]:
-        """Return the positions of these streams' events of a type, within the outer bounds of `ranges`, descending.
+        """Return the positions of the events in these streams, in descending order.
 
-        The cost depends only on the number of events in these streams.
+        Only events between the lowest and highest position of `ranges` are included, and only those of `event_type` if
+        it is given. The cost depends only on the number of events in these streams.
         """
         if not ranges or not self.events:
             return []
@@ -203,9 +224,9 @@ class OwnStreams(NamedTuple):
 
 
 def own_streams(connection: apsw.Connection, scope: Scope, stream_id: str | None) -> OwnStreams | None:
-    """The streams in the scope, or only the one that is named. None if the scope has all streams.
+    """Return the streams in `scope`, narrowed to `stream_id` if given. Returns None if the scope is unrestricted.
 
-    A series uses them to choose its events independently of the streams outside a token's scope.
+    A series uses the result so that streams outside a token's scope do not affect which events it samples.
     """
     if not scope.patterns:
         return None

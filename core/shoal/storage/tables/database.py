@@ -1,7 +1,7 @@
-"""SQLite files through apsw: how they are opened, and the one transaction that is committed lazily.
+"""Opens SQLite files through apsw, and manages each file's lazily committed write transaction.
 
-Only the writer's connection writes and checkpoints: SQLite 3.7.0 to 3.51.2 could lose committed
-transactions when two connections do both at once (fixed in 3.51.3), so an affected library is refused.
+Only the writer's connection writes and checkpoints. SQLite 3.7.0 to 3.51.2 could lose committed transactions when two
+connections wrote and checkpointed at once. That was fixed in 3.51.3, and older libraries are refused.
 """
 
 from __future__ import annotations
@@ -20,26 +20,30 @@ _SAFE_FROM = (3, 51, 3)
 STEP_PAGES = 256
 """How many pages are returned to the file system in one step, which takes the writer thread a few milliseconds."""
 LEAST_PAGES = 64
-"""Shrinking does not start for fewer pages than this."""
+"""A file starts to shrink only when it has more surplus free pages than this."""
 KEPT_SHARE = 8
-"""One free page per KEPT_SHARE used pages is kept for future rows, because releasing a page rewrites another."""
+"""A file keeps one free page for every KEPT_SHARE used pages, for future rows.
+
+Releasing a free page costs a write, because SQLite has to move another page into its place.
+"""
 
 
 def require_safe_sqlite(version: str = "") -> None:
-    """Refuse a SQLite library with the WAL-reset bug. Raises StorageError."""
+    """Raise StorageError if the SQLite library predates 3.51.3, whose WAL-reset fix prevents lost commits."""
     version = version or apsw.sqlite_lib_version()
     if tuple(int(part) for part in version.split(".")[:3]) < _SAFE_FROM:
         raise StorageError(f"SQLite {version} can lose committed data; install apsw 3.51.3 or later")
 
 
 class Database:
-    """A SQLite file with a lazily committed transaction: `begin` when something is written, `commit` later.
+    """A SQLite file with a lazily committed transaction. Call `begin` before each write, and `commit` later.
 
-    `applied_index` and `applied_term` identify the last entry whose effects are committed, and are written in the same
-    transaction as those effects. `durable_index` is the last entry known to be synced. `begins_after` is the last entry
-    that cannot affect the file: a store created by entry 54 needs nothing older, even if power failed before its first
-    commit. `schema` is the minimum number of migrations to apply, or None for all. Use a database from one thread at a
-    time.
+    `applied_index` and `applied_term` identify the last entry whose effects are committed. They are written in the same
+    transaction as those effects. `durable_index` is the last entry known to be synced.
+
+    Entries up to `begins_after` cannot affect the file. For example, a store created by entry 54 needs no older entry,
+    even if power failed before its first commit. `schema` is the minimum number of migrations to apply, or None for
+    all. Use a database from one thread at a time.
     """
 
     def __init__(
@@ -87,7 +91,7 @@ class Database:
 
     @property
     def schema(self) -> int:
-        """How many migrations the file has."""
+        """The number of migrations that have been applied to the file."""
         return int(self.connection.pragma("user_version"))
 
     def migrate(self, schema: int | None) -> None:
@@ -117,7 +121,7 @@ class Database:
         self.meta.update(values)
 
     def commit(self, index: int, term: int) -> None:
-        """Commit the open transaction, and record the last applied entry in it."""
+        """Commit the open transaction, recording `index` and `term` as the last applied entry."""
         self.begin()
         if index > self.applied_index:
             self.put_meta(applied_index=index, applied_term=term)
@@ -163,7 +167,10 @@ class Database:
 
     @property
     def has_much_free(self) -> bool:
-        """Whether enough space is free to release it. A file that cannot shrink is copied when a quarter is free."""
+        """Whether the file has enough free pages to make reclaiming them worthwhile.
+
+        A file that cannot shrink in place must be copied instead, so at least a quarter of it must be free.
+        """
         least = (
             LEAST_PAGES
             if self.can_shrink
@@ -242,7 +249,8 @@ def open_connection(
 
 
 def _set_up(connection: apsw.Connection, cache_bytes: int, *, read_only: bool) -> None:
-    # Otherwise SQLite compiles a statement again for each new argument, which takes ten times as long as a lookup.
+    # Enable the query planner stability guarantee. Without it, SQLite recompiles a statement for each new argument,
+    # which takes ten times as long as a lookup.
     connection.config(apsw.SQLITE_DBCONFIG_ENABLE_QPSG, 1)
     for pragma in (
         f"cache_size=-{max(cache_bytes // 1024, 64)}",
@@ -252,7 +260,7 @@ def _set_up(connection: apsw.Connection, cache_bytes: int, *, read_only: bool) -
     ):
         connection.execute(f"PRAGMA {pragma}")
     if not read_only:
-        if connection.pragma("page_count") == 0:  # this can only be set on a new file
+        if connection.pragma("page_count") == 0:  # auto_vacuum can be enabled only on a new file
             connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
         for pragma in (
             "journal_mode=WAL",

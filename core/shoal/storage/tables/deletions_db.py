@@ -1,8 +1,8 @@
-"""The tables for streams that were soft-deleted or whose beginning was removed.
+"""The tables for streams that were soft-deleted or whose oldest events were removed.
 
-The events of such streams are removed gradually. What remains is the value from which the stream's hash chain
-continues and, for a while, the event ids (shoal.model.machine.deleted_ids). A file of feature level 1 has none of these
-tables and removes nothing.
+The rows of such events are removed gradually. These tables keep the value from which the stream's hash chain continues.
+For a limited time they also keep the event ids (shoal.model.machine.deleted_ids). A file at feature level 1 has none of
+these tables, and the rows of its soft-deleted events are not removed.
 """
 
 from __future__ import annotations
@@ -22,14 +22,17 @@ from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import schema_of
 
 SINCE: Final = 3
-"""The migration that made the tables."""
+"""The number of the migration that created the deletion tables."""
 NO_DELETIONS: Final = "(SELECT NULL AS stream, NULL AS version, NULL AS chain WHERE 0)"
 DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
-"""The fields of a Deletion, in their order."""
+"""The columns that correspond to the fields of `Deletion`, in field order."""
 FORGET_IDS: Final = 5_000
 """The number of ids removed in one step."""
 _BATCH_IDS: Final = 50
-"""The number of ids per INSERT. The event loop runs during each statement, and a single row would be too brief."""
+"""The number of ids per INSERT.
+
+Each statement releases the GIL to the event loop. A single-row statement would release it too briefly.
+"""
 _UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
 
@@ -45,7 +48,7 @@ def has_deletions(connection: apsw.Connection) -> bool:
 
 
 def deletion_of(connection: apsw.Connection, stream: int) -> Deletion | None:
-    """The last deletion of a stream, by its number."""
+    """Return the last deletion of the stream with row id `stream`, or None."""
     if not has_deletions(connection):
         return None
     found = connection.execute(
@@ -56,7 +59,7 @@ def deletion_of(connection: apsw.Connection, stream: int) -> Deletion | None:
 
 
 def removed_event(connection: apsw.Connection, stream: int, event_id: bytes | str) -> StoredId | None:
-    """Return the remembered details of a removed event, or None."""
+    """Return the version, position and digest kept for the removed event `event_id`, or None if none are kept."""
     if not has_deletions(connection):
         return None
     found = connection.execute(
@@ -99,7 +102,10 @@ def keep_deletion(
 def keep_ids(
     connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
 ) -> None:
-    """Record the unexpired ids of the events up to version `through`, which are about to be removed."""
+    """Save the ids of a stream's events at or before version `through`, which are about to be removed.
+
+    Ids that have already expired are not saved.
+    """
     known_from, life_from = 0, None
     if head is not None and head.deletion is not None:
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
@@ -129,15 +135,15 @@ def keep_ids(
             "stored = excluded.stored WHERE excluded.version > version",
             [value for row in batch for value in row],
         )
-    if life_from is not None and known_from > 0:  # this reads all ids of the stream
+    if life_from is not None and known_from > 0:  # skip if possible: this scans all the stream's ids
         _forget_ids_of(connection, stream, known_from)
 
 
 def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -> None:
-    """Forget a deleted event's id, because another event now uses it.
+    """Remove a deleted event's id from `deleted_id`, because a new event reuses the id.
 
-    A stream that was deleted at feature level 1 has no deletion row. It gets one here, because its stored versions have
-    gaps from now on.
+    A stream that was deleted at feature level 1 has no `deletion` row. This function adds that row, because the
+    stream's stored versions will have gaps from now on.
     """
     connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
     if deletion_of(connection, stream) is None:
@@ -151,7 +157,10 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
 
 
 def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
-    """Remove some ids of a tombstoned stream, and finally its deletion row. Returns whether more are left."""
+    """Remove a batch of a tombstoned stream's retained event ids. Returns whether more may remain.
+
+    After the last batch, the stream's `deletion` row is removed too.
+    """
     if not has_deletions(connection):
         return False
     if _forget_ids_of(connection, stream):
@@ -161,7 +170,10 @@ def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
 
 
 def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLIMITED) -> bool:
-    """Remove a batch of ids of events before a version. Returns whether more may remain."""
+    """Remove a batch of the stream's retained event ids with versions below `before`.
+
+    Returns whether more may remain.
+    """
     connection.execute(
         "DELETE FROM deleted_id WHERE stream = ?1 AND event_id IN "
         "(SELECT event_id FROM deleted_id WHERE stream = ?1 AND version < ?2 LIMIT ?3)",
@@ -171,9 +183,10 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLI
 
 
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
-    """Remove ids of the oldest deletion if all of them have expired. Returns whether more of them are left.
+    """Remove a batch of the oldest deletion's event ids, if all have expired. Returns whether more may remain.
 
-    A stream's ids are removed together, so the table may hold twice as many as are still valid.
+    A stream's ids are removed only once all of them have expired, so the table may hold twice as many ids as are still
+    valid.
     """
     if not has_deletions(connection):
         return False
@@ -195,7 +208,7 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
 
 
 def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
-    """Record the last removed positions, which append conditions need."""
+    """Record the last position of a removed event, overall and per type and tag, for checking append conditions."""
     lasts = [("any", "", removed.position)]
     lasts += [("type", name, position) for name, position in removed.types.items()]
     lasts += [("tag", name, position) for name, position in removed.tags.items()]
@@ -207,7 +220,10 @@ def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
 
 
 def last_removed(connection: apsw.Connection, kind: Kind, name: str) -> int:
-    """Return the last removed position for an event type, a tag or any event (with an empty name), or 0."""
+    """Return the position of the last removed event with the type or tag `name`, or 0 if there is none.
+
+    With `kind` "any" and an empty `name`, all removed events are considered.
+    """
     found = connection.execute(
         "SELECT position FROM removed WHERE kind = ? AND name = ?", (kind, name)
     ).fetchone()

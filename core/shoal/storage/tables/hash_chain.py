@@ -25,7 +25,7 @@ def link(
     occurred_us: int | None = None,
 ) -> bytes:
     """Return an event's chain value: the SHA-256 of the previous value and all stored fields of the event."""
-    if occurred_us is None:  # as in files that have no such column
+    if occurred_us is None:  # same hash as in files without the `occurred_us` column
         return sha256(previous + _encode((row, own_id, reading_us))).digest()
     return sha256(previous + _encode((row, own_id, reading_us, occurred_us))).digest()
 

@@ -22,9 +22,12 @@ from shoal.storage.disk.generation import write_whole
 from shoal.types import Limits
 
 MOST_BYTES: Final = 512 * 1024 * 1024
-"""The largest append or snapshot. It leaves space in a row for escaped names and tags under any configuration."""
+"""The maximum size of an append or a snapshot.
+
+The limit leaves room in a SQLite row for escaped names and tags, under any configuration.
+"""
 ROW_BYTES: Final = 999_000_000
-"""The limit for the payloads of one row. The other columns are small."""
+"""The maximum combined size of the data and metadata in one row. The other columns are small."""
 
 Payload = TypeVar("Payload", ProposedEvent, SaveSnapshot)
 Keep = Callable[[bytes], bytes]
@@ -52,10 +55,9 @@ def notes_of(limits: Limits) -> list[str]:
 def without_oversized(
     proposal: Proposal, files: Files, directory: Path, index: int
 ) -> tuple[Proposal, list[str]]:
-    """Make a journal entry storable by moving its oversized payloads to files below `directory`.
+    """Return `proposal` with its oversized payloads moved to files in `directory`, and messages for the operator.
 
-    Also returns messages for the operator. It is idempotent, because entry `index` always gets the same file
-    names.
+    The call is idempotent, because the file names are derived from the entry's `index`.
     """
     notes: list[str] = []
 

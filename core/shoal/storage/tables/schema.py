@@ -1,8 +1,8 @@
-"""The SQLite schema, as numbered migrations, and which of them belong to which feature level.
+"""The SQLite schema, as numbered migrations, and the migrations that belong to each feature level.
 
-`user_version` is the number of the last migration applied; each runs in a transaction of its own. A release refuses a
-file with more migrations than it knows, so the number also says which is the oldest release that can read the file.
-A file therefore gets the migrations of the level that is in force and no further ones.
+`user_version` is the number of the last migration applied. Each migration runs in a transaction of its own. A release
+refuses a file with more migrations than it knows, so `user_version` also determines the oldest release that can read
+the file. A file is therefore migrated only as far as the active feature level requires.
 """
 
 from __future__ import annotations
@@ -145,28 +145,27 @@ STORE_MIGRATIONS: tuple[str, ...] = (
 """
 
 SUBSCRIPTIONS_SINCE = 2
-"""The migration that made the tables of subscriptions."""
+"""The number of the migration that created the subscription tables."""
 
 CATALOG_MIGRATIONS: tuple[str, ...] = (
     """
     CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
     CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
     """,
-    "",  # level 2 changes no table here, but releases that know only level 1 must not decide its entries
-    "",  # the same holds for level 3 and releases that know only level 2
+    "",  # level 2: no table changes, but the new number locks out releases that know only level 1
+    "",  # level 3: likewise locks out releases that know only level 2
 )
 
 TOKENS: Final = "tokens"
-"""Key in the catalogue's meta table of the access tokens that the cluster shares (shoal.model.machine.shared_tokens).
-"""
+"""The catalogue's `meta` key for the cluster's shared access tokens (shoal.model.machine.shared_tokens)."""
 
 
 CORRECTIONS: Final = "corrections"
-"""Key in a store's meta table of the corrections of event times (shoal.model.time.corrections)."""
+"""A store's `meta` key for the corrections of event times (shoal.model.time.corrections)."""
 
 
 class Schemas(NamedTuple):
-    """How many migrations the catalogue and the stores have."""
+    """The number of migrations to apply to the catalogue, and to each store's file."""
 
     catalog: int
     store: int
@@ -183,7 +182,7 @@ def schema_of(connection: apsw.Connection) -> int:
 
 
 def level_of_catalog(schema: int) -> int:
-    """The feature level whose files the catalogue belongs to."""
+    """Return the feature level that corresponds to a catalogue with `schema` migrations applied."""
     return max(
         (level for level, schemas in SCHEMAS.items() if schemas.catalog <= schema), default=min(SCHEMAS)
     )
@@ -192,9 +191,9 @@ def level_of_catalog(schema: int) -> int:
 def migrate(
     connection: apsw.Connection, migrations: tuple[str, ...], name: str, through: int | None = None
 ) -> None:
-    """Apply the migrations up to number `through` (None: all) that the file lacks.
+    """Apply the missing migrations up to number `through`, or all missing ones if `through` is None.
 
-    Raises StorageError for a file of a later release.
+    Raises StorageError if a later release wrote the file.
     """
     (done,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
     if done > len(migrations):

@@ -18,7 +18,7 @@ BLOCK: Final = 1_024
 
 
 def add_sizes(connection: apsw.Connection, more: Mapping[tuple[int, int], int]) -> None:
-    """Add the bytes of stored events, by stream and block."""
+    """Add to the stored sizes. `more` maps each (stream row id, block number) to the bytes to add."""
     if has_deletions(connection):
         connection.executemany(
             "INSERT INTO stream_size VALUES (?,?,?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes",
@@ -42,7 +42,11 @@ def surplus(
     max_bytes: int | None,
     before_version: int = 0,
 ) -> Surplus:
-    """Find the stream's oldest events that precede a time or a version, or exceed the count or the size to keep."""
+    """Return the range of a stream's oldest events that a retention policy would remove.
+
+    An event is surplus if it precedes `before_us` or `before_version`, or if keeping it would exceed `max_count` or
+    `max_bytes`. The stream's last event is never surplus.
+    """
     found = connection.execute(
         "SELECT id, version, visible_from FROM stream WHERE name = ? AND tombstoned = 0 AND version >= visible_from",
         (stream_id,),
@@ -79,7 +83,10 @@ def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, 
 
 
 class _Sizes:
-    """The sizes of a stream's events with versions `first` to `last`. Events in one block count as equal in size."""
+    """Estimates the sizes of a stream's events with versions `first` to `last`.
+
+    All events in one block are assumed to have the same size.
+    """
 
     def __init__(self, connection: apsw.Connection, stream: int, first: int, last: int) -> None:
         self._first, self._last = first, last
@@ -110,7 +117,7 @@ class _Sizes:
         return self._first
 
     def before(self, version: int) -> int:
-        """The bytes of the events before a version."""
+        """Return the estimated total size of the events before `version`."""
         total = 0.0
         for block in self._blocks:
             begin, end = max(self._first, block * BLOCK), min(version, (block + 1) * BLOCK)
@@ -121,7 +128,7 @@ class _Sizes:
 
 
 def _average(connection: apsw.Connection) -> float:
-    """The bytes of the file per event."""
+    """Return the average size of an event: the file's used bytes divided by its number of events."""
     (events,) = connection.execute("SELECT sum(events) FROM type").fetchone() or (None,)
     pages = int(connection.pragma("page_count")) - int(connection.pragma("freelist_count"))
     return pages * int(connection.pragma("page_size")) / max(1, int(events or 0))

@@ -74,7 +74,7 @@ class SubscriptionsDb:
         return state_of(fields)
 
     def apply(self, change: SubscriptionChange) -> None:
-        """Put a change into the open transaction; a subscription's row waits for `flush`.
+        """Apply a change in the open transaction. The subscription's own row is buffered until `flush`.
 
         An event whose stream was deleted in the meantime is not parked.
         """
@@ -94,7 +94,7 @@ class SubscriptionsDb:
             self._replay(name, change.replay)
 
     def forget_stream(self, stream_id: str, through: int = MAX_VERSION) -> None:
-        """Remove a stream's parked events up to a position from all subscriptions, because the events are removed."""
+        """Unpark a stream's events at or before position `through` in all subscriptions, because they were removed."""
         if self.parked_counts:
             rows = self._db.connection.execute(
                 "DELETE FROM parked WHERE stream = ? AND position <= ? RETURNING subscription",
@@ -151,7 +151,7 @@ class SubscriptionsDb:
 
 
 def stored(fields: tuple[Any, ...]) -> tuple[Any, ...]:
-    """A row with its digest."""
+    """Return `fields` with their digest appended, as the row is stored."""
     return (*fields, row_digest(fields))
 
 

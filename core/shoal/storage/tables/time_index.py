@@ -21,12 +21,15 @@ from shoal.storage.tables.schema import CORRECTIONS, schema_of
 from shoal.store.common.ports import Bounds
 
 SINCE: Final = 4
-"""The migration that made the table, and the column for the time that a sender gives."""
+"""The number of the migration that created the `clock_block` table and the `occurred_us` column."""
 BLOCK: Final = 1_024
 STEP_BLOCKS: Final = 8
-"""How many older blocks are indexed per commit. They take a few milliseconds on the writer thread."""
+"""The number of older blocks indexed per commit. Indexing that many takes the writer thread a few milliseconds."""
 SCAN_POSITIONS: Final = 20_000
-"""How many positions a page scans in blocks that match only partly. `next` then points past them."""
+"""The maximum number of positions that one page scans in blocks that may match only in part.
+
+The page's `next` cursor points past the scanned positions.
+"""
 
 _READING_US: Final = (  # as shoal.model.time.event_time.happened_us
     f"CASE WHEN e.reading_us BETWEEN {FIRST_US} AND {LAST_US} THEN e.reading_us ELSE e.epoch_us END"
@@ -36,7 +39,10 @@ _CORRECTIONS: Final = f"(SELECT value FROM meta WHERE key = '{CORRECTIONS}')"  #
 
 
 def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
-    """SQL for a time with the corrections of positions `first` to `last`. A statement checks once whether any exist."""
+    """Return SQL for `time_us` shifted by each clock correction that overlaps positions `first` to `last`.
+
+    SQLite checks only once per statement whether the store has any corrections.
+    """
     return (
         f"({time_us} + CASE WHEN {_CORRECTIONS} IS NULL THEN 0 ELSE (SELECT ifnull(sum({shift_us}), 0) "  # noqa: S608
         f"FROM json_each({_CORRECTIONS}) c WHERE c.value ->> 1 <= {last} AND c.value ->> 2 >= {first}) END)"
@@ -46,9 +52,13 @@ def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
 CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", "e.position")
 """SQL for the time of an event according to the nodes' clocks, with the current corrections applied."""
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
-"""The time given by the sender, or otherwise `CLOCK_US`. Valid only for files that have the column."""
+"""SQL for the time that the sender gave to an event, or `CLOCK_US` if it gave none.
 
-# A block stores the recorded times. Corrected times may lie anywhere between these and their shifted values.
+Valid only for files that have the `occurred_us` column.
+"""
+
+# A block stores uncorrected times. A correction may shift only some of its events, so widen the block's time range to
+# cover both the shifted and the unshifted times.
 _ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
 _LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
 _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
@@ -62,11 +72,11 @@ COMPARED_BLOCKS: Final = (
     f"SELECT b.*, (SELECT min({_RECORDED_US}) {_OF_BLOCK}), (SELECT max({_RECORDED_US}) {_OF_BLOCK}) "  # noqa: S608
     "FROM clock_block b WHERE b.block > ? ORDER BY b.block LIMIT 10"
 )
-"""Selects the next blocks after a given one, each with its indexed and its actual time range."""
+"""SQL that selects the next blocks after a given block, each with its indexed and its actual time range."""
 
 
 class PositionRange(NamedTuple):
-    """Positions `low` to `high`. `whole` means that all their events lie in the requested time range."""
+    """The positions `low` to `high`. `whole` means that every event there lies in the requested time range."""
 
     low: int
     high: int
@@ -122,9 +132,9 @@ def read_within(
     bounds: Bounds,
     read: Callable[[Bounds], tuple[list[Row], int]],
 ) -> tuple[list[Row], int]:
-    """Call `read` on the positions that may lie in `span`. Returns its rows and the last position scanned.
+    """Call `read` on each range of positions that may contain events in `span`, until the page is full.
 
-    `read` itself compares the time of each event.
+    Returns the rows and the last position scanned. `read` must still check the time of each event.
     """
     backward = bounds.direction == "backward"
     found: list[Row] = []
@@ -166,7 +176,10 @@ def _between(low: int, high: int) -> list[PositionRange]:
 def _of_blocks(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
 ) -> Iterator[PositionRange]:
-    """Like `candidate_ranges`, for positions whose blocks are indexed. Blocks that match completely are merged."""
+    """Like `candidate_ranges`, but only for positions in indexed blocks.
+
+    Adjacent blocks that lie entirely within `span` are merged into one range.
+    """
     order = "DESC" if backward else "ASC"
     sql = f"SELECT block, {_LIES_IN} FROM clock_block WHERE block BETWEEN :first AND :last AND "  # noqa: S608
     first, last = low // BLOCK, high // BLOCK

@@ -1,7 +1,7 @@
-"""Verification of one store's file: chains, digests, tags, counts and positions recomputed from its rows.
+"""Verifies one store's file by recomputing its hash chains, digests, tag index, counts and positions.
 
-The file is read in slices, each in its own read transaction, so a long verification does not pin the WAL and
-can be cancelled between slices. Appends may continue: rows never change, and newer ones are left to the next
+The file is read in slices, each in its own read transaction, so a long verification does not pin the WAL and can be
+cancelled between slices. Appends may continue meanwhile: event rows never change, and newer rows are left to the next
 verification.
 """
 
@@ -29,7 +29,7 @@ SLICE_ROWS = 10_000
 _SUMS = (1 << 64) - 1
 _STORED_HEAD = "(SELECT value FROM meta WHERE key = 'position')"
 _DAMAGED_VALUE = (UnicodeDecodeError, msgspec.MsgspecError, TypeError, ValueError)
-"""The errors raised by a stored value that is no longer valid text, a number or a list."""
+"""The errors that decoding a damaged text, number or list can raise."""
 
 
 class Problem(msgspec.Struct, frozen=True):
@@ -40,7 +40,10 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class Verification(msgspec.Struct):
-    """What was checked, and up to MAX_PROBLEMS problems. `pending` entries will be applied at the next start."""
+    """The result of a verification: counts of what was checked, and up to MAX_PROBLEMS problems.
+
+    `pending` is the number of journal entries that will be applied to the databases at the next start.
+    """
 
     segments: int = 0
     records: int = 0
@@ -89,7 +92,7 @@ class StoreVerifier:
         self._deletion = deletion_table(connection)
 
     def verify(self, *, structure: bool) -> None:
-        """Run all checks. With `structure`, SQLite also checks its pages, which is one long read."""
+        """Run all checks. If `structure` is set, also run SQLite's integrity check, which is one long read."""
         found = self._found
         found.stores += 1
         if structure:
@@ -123,7 +126,11 @@ class StoreVerifier:
             self._connection.execute("ROLLBACK")
 
     def _slices(self, sql: str, first: tuple[Any, ...], keys: int) -> Iterator[list[tuple[Any, ...]]]:
-        """Yield the rows of `sql` in slices. Its parameters are the previous row's first `keys` columns and a limit."""
+        """Yield the rows of `sql` in slices, using keyset pagination.
+
+        The parameters of `sql` are the first `keys` columns of the last row read, followed by a row limit. For the
+        first slice, `first` supplies those columns.
+        """
         after = first
         while True:
             with self._snapshot() as execute:
@@ -288,7 +295,10 @@ class StoreVerifier:
                 self._tag_sum = self._tag_sum + _pair_hash(tag, position) & _SUMS
 
     def _tags(self) -> None:
-        """Check the tag index against the events. Sums are compared first, and nearly always agree."""
+        """Check the tag index against the events.
+
+        Checksums of the (tag, position) pairs are compared first. Individual pairs are compared only if those differ.
+        """
         total = 0
         sql = (
             "SELECT x.tag, x.position, g.name FROM tagged x LEFT JOIN tag g ON g.id = x.tag "
@@ -302,9 +312,10 @@ class StoreVerifier:
             self._find_wrong_tags()
 
     def _find_wrong_tags(self) -> None:
-        """Compare the pairs one by one in both directions.
+        """Report each (tag, position) pair that is in the events but not in the tag index, or the reverse.
 
-        A tombstoned stream may be partly removed, but its events and its index entries are removed together.
+        A partly removed tombstoned stream causes no false reports, because an event and its index entries are removed
+        together.
         """
         events = "SELECT e.position, e.tags FROM event e WHERE e.position > ? AND e.tags IS NOT NULL ORDER BY 1 LIMIT ?"
         for rows in self._slices(events, (0,), 1):
@@ -340,7 +351,7 @@ class StoreVerifier:
     def _subscriptions(self) -> None:
         if not self._has_subscriptions():
             return
-        sql = (  # the second key lets the first slice begin with a name that damage made empty
+        sql = (  # the constant second key lets the first slice include a damaged, empty name
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"
         )
@@ -407,7 +418,7 @@ def _tags_of(raw: bytes | None) -> set[str]:
     try:
         return set() if raw is None else set(decode_tags(raw))
     except msgspec.MsgspecError:
-        return set()  # the chain check has reported it
+        return set()  # the hash chain check has already reported the damage
 
 
 def _pair_hash(tag: str | None, position: int) -> int:
