@@ -73,7 +73,7 @@ _LAZY = {
 
 
 def __getattr__(name: str) -> Any:
-    """Load a module when one of its names is first used."""
+    """Import a public name, such as `connect`, on first use."""
     if name not in _LAZY:
         raise AttributeError(f"module 'shoal' has no attribute {name!r}")
     from importlib import import_module

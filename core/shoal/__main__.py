@@ -28,7 +28,7 @@ cannot be used.
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run `shoald` with these arguments, by default those of the process. Returns the exit code."""
+    """Run `shoald` with `argv`, by default the process's arguments, and return the exit code."""
     if argv is not None:
         return _run(argv)
     open_standard_files()
@@ -56,7 +56,7 @@ def _run(argv: Sequence[str] | None) -> int:
 
 
 def parser() -> argparse.ArgumentParser:
-    """The parser for the command line, with an option for each configuration key that has one."""
+    """Build the argument parser, including the command-line options that the configuration keys declare."""
     made = argparse.ArgumentParser(
         prog="shoald",
         description="An event store for small boards: one node.",
@@ -74,9 +74,9 @@ def parser() -> argparse.ArgumentParser:
 
 
 def read_config(arguments: Mapping[str, Any], environ: Mapping[str, str]) -> Config:
-    """The configuration from the arguments, the environment, and the file that one of these names.
+    """Load the configuration from the arguments, the environment and the configuration file.
 
-    Raises ConfigError.
+    The file is named by `--config` or by an environment variable. Raises ConfigError.
     """
     values = dict(arguments)
     path = values.pop("config", None) or environ.get(CONFIG_FILE_VARIABLE)

@@ -1,7 +1,7 @@
 """Folds events into one state in the caller's process.
 
 A value tagged with `Sum` is added to the field's current value. Any other value, with or without the tag `Overwrite`,
-replaces it.
+replaces the current value.
 """
 
 from __future__ import annotations

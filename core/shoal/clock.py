@@ -1,4 +1,4 @@
-"""The public name of `shoal.base.clock`, for programs that pass a clock of their own or replace its functions."""
+"""A public alias of `shoal.base.clock`, for programs that supply their own clock or patch the module's functions."""
 
 import sys
 from typing import TYPE_CHECKING

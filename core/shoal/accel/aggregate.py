@@ -15,7 +15,7 @@ from shoal.base.tagged import Sum, add, fields_of, is_number, read_tag
 
 
 class AggregationStats(NamedTuple):
-    """The number of items, of items that have fields, and of distinct field names."""
+    """Three counts: all items, the items that have fields, and the distinct field names."""
 
     total_events: int
     events_with_data: int
@@ -23,7 +23,7 @@ class AggregationStats(NamedTuple):
 
 
 def is_native() -> bool:
-    """Always false, because none of our dependencies does this faster than Python."""
+    """Return False: there is no native implementation, because no dependency aggregates faster than Python."""
     return False
 
 
@@ -33,7 +33,10 @@ def implementation() -> Literal["native", "python"]:
 
 
 def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int | float | Decimal:
-    """Sum the plain numbers and `Sum` tags in a field, and ignore other values. `exact` is as in `foldl`."""
+    """Sum the plain numbers and `Sum` tags in `field`, and ignore other values.
+
+    With `exact`, numbers are added as decimals without rounding, as in `foldl`.
+    """
     total: int | float | Decimal = 0
     for fields in _fields(events, exact=exact):
         value = read_tag(fields.get(field))
@@ -45,7 +48,7 @@ def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int 
 
 
 def count_where(events: Iterable[Any], field: str, value: Any) -> int:
-    """How many items have the field with exactly this value: 1, 1.0 and true are three different values."""
+    """Count the items whose `field` equals `value`. Types must match too, so 1, 1.0 and true all differ."""
     kind = type(value)
     return sum(
         1

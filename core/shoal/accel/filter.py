@@ -1,7 +1,8 @@
-"""Filters texts by wildcard, prefix, suffix or regular expression. Matching is case-sensitive and keeps the order.
+"""Filters strings by wildcard, prefix, suffix or regular expression.
 
-A wildcard matches in bounded time (see `shoal.base.wildcard`). A regular expression does not, so never accept
-one from an untrusted source.
+Matching is case-sensitive, and results keep their input order. A wildcard matches in bounded time (see
+`shoal.base.wildcard`). A regular expression can take very long, so never accept a regular expression from an untrusted
+source.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ __all__ = [
 
 
 def is_native() -> bool:
-    """Always false, because the matching already runs in the C code of `re` and `str`."""
+    """Return False: there is no native implementation, because `re` and `str` already match in C."""
     return False
 
 

@@ -32,7 +32,7 @@ _xxh3_64: Xxh3 = _native or xxh3.xxh3_64
 
 
 def is_native() -> bool:
-    """Whether XXH3 is the native one."""
+    """Return whether XXH3 comes from the native xxhash package."""
     return _native is not None
 
 
@@ -62,5 +62,5 @@ def partition_hash(data: Data, partitions: int) -> int:
 
 
 def stream_partition(store: str, stream_id: str, partitions: int) -> int:
-    """The partition of a stream, which all its events share."""
+    """Return the partition of a stream. All events of a stream are in the same partition."""
     return partition_hash(f"{store}\0{stream_id}".encode(), partitions)

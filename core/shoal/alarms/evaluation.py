@@ -1,4 +1,4 @@
-"""Decides when an alarm fires and when it is over. It is pure, and all its times are monotonic."""
+"""Decides when an alarm starts and stops firing. This module does no I/O, and uses only monotonic time."""
 
 from __future__ import annotations
 
@@ -7,29 +7,35 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 MAX_FIRING: Final = 100
-"""How many subjects of one alarm fire at a time. Further ones are reported together, and fire when others are over."""
+"""The maximum number of subjects (streams, nodes or subscriptions) for which one alarm fires at a time.
+
+Further subjects are reported in one combined notification, and fire individually when room becomes free.
+"""
 MAX_SUBJECTS: Final = 10_000
 CALM_MS: Final = (0, 60_000, 300_000, 1_800_000)
-"""How long a condition must be false before the alarm is over, after it fired for the first, second, ... time.
+"""How long the condition must be false before the alarm stops firing, after its first, second, ... firing.
 
-A single incident is thus over at once, while a value that hovers around the threshold keeps the alarm firing.
+A single incident therefore ends at once, while a value that hovers around the threshold keeps the alarm firing.
 """
 FORGET_MS: Final = 3_600_000
 """When a condition has been false for this long, the count of firings is reset."""
 SETTLE_MS: Final = 2_000
-"""The age of an event counts only after this time, because the next part of a backlog may be about to arrive."""
+"""How long an alarm waits for further events before it counts an event's age towards `for_ms`.
+
+An old event may be part of a backlog whose newer events are about to arrive.
+"""
 OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
-"""The pause before the first, second, ... notification about subjects beyond the limit."""
+"""The pause before the first, second, ... notification about the subjects that exceed `MAX_FIRING`."""
 NAMED_SUBJECTS: Final = 5
 NAME_CHARACTERS: Final = 80
 
 
 class Observation(NamedTuple):
-    """Whether the condition holds for a subject: a stream, a node or a subscription.
+    """Whether an alarm's condition holds for one subject, which is a stream, a node or a subscription.
 
-    `version` is the version of a silent stream, which shows the next leader whether the stream is still silent.
-    If the observation comes from an event, `age_ms` is the age of the event at `at_ms`, and `held_ms` is how long the
-    condition had held when the event happened.
+    `version` is set for a silent stream: the next leader compares it with the stream's version to see whether the
+    silence has ended. Two fields apply only to an observation made from an event. `age_ms` is the event's age at
+    `at_ms`, and `held_ms` is how long the condition had already held when the event happened.
     """
 
     subject: str
@@ -50,11 +56,14 @@ class _Subject:
 
 
 class Overflow:
-    """The subjects that would fire without `MAX_FIRING`. `announced` is the number in the last notification."""
+    """The subjects that are due to fire but exceed the limit `MAX_FIRING`.
+
+    `announced` is how many such subjects the last notification reported.
+    """
 
     def __init__(self, announced: int) -> None:
         self.subjects: dict[str, None] = {}
-        """In the order in which they were added."""
+        """The subjects, as a set in insertion order."""
         self.announced = announced
         self._new: dict[str, None] = {}
         self._restored = announced
@@ -62,19 +71,22 @@ class Overflow:
         self._notices = self._noticed_ms = 0
 
     def add(self, subject: str) -> None:
-        """Add a subject. The next notification names it even if it has recovered by then."""
+        """Add a subject. The next notification includes the subject even if it has recovered by then."""
         if subject not in self.subjects:
             self.subjects[subject] = None
             if len(self._new) < MAX_SUBJECTS:
                 self._new[subject] = None
 
     def announce(self, now_ms: int, *, scanning: bool = False) -> str | None:
-        """The message of a notification, if one is due. `scanning` means that some subjects are still unchecked."""
+        """Return the message of a notification about these subjects, or None if no notification is due.
+
+        `scanning` is true while the probe has not yet checked every subject.
+        """
         if scanning or self._scanned_ms is None:
             self._scanned_ms = now_ms
         if len(self._new) < self._restored and now_ms - self._scanned_ms < SETTLE_MS:
-            return None  # the subjects that the former leader announced may still be found
-        if len(self._new) <= self._restored:  # the former leader has announced them
+            return None  # the probe may still find the subjects that the previous leader reported
+        if len(self._new) <= self._restored:  # the previous leader has already reported these subjects
             self._new.clear()
         self._restored = 0
         if not self._new and (self.subjects or not self.announced):
@@ -89,10 +101,11 @@ class Overflow:
 
 
 class Evaluator:
-    """Evaluates the subjects of one alarm.
+    """Decides for each subject of one alarm when the alarm starts and stops firing.
 
-    The arguments after `for_ms` contain what was stored before a restart, or by another leader: the subjects that
-    fire, since when others have been waiting, and how many were beyond the limit.
+    The last three arguments restore state that was stored before a restart or a leader change. `firing` lists the
+    subjects that fire. `waiting_since_ms` maps each subject that is waiting out `for_ms` to the start of its wait.
+    `overflow` is the number of subjects that exceeded `MAX_FIRING`.
     """
 
     def __init__(
@@ -118,17 +131,17 @@ class Evaluator:
 
     @property
     def full(self) -> bool:
-        """Whether further subjects are ignored."""
+        """Whether `MAX_SUBJECTS` subjects are tracked already, so that new subjects are ignored."""
         return len(self._subjects) >= MAX_SUBJECTS
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """The subjects for which the condition holds but that do not fire yet, and since when it has held."""
+        """Map each subject that meets the condition but does not fire yet to the time when the condition began."""
         observed = {name: self._subjects[name].since_ms for name in self.holding if name not in self._firing}
         return self._restored | observed
 
     def observe(self, observation: Observation) -> None:
-        """Record an observation. It stays valid until the next one of its subject."""
+        """Record an observation, which stays valid until the same subject is observed again."""
         since_ms = self._restored.pop(observation.subject, observation.at_ms)
         subject = self._subjects.get(observation.subject)
         if subject is None:
@@ -136,7 +149,7 @@ class Evaluator:
                 return
             subject = self._subjects[observation.subject] = _Subject(observation, since_ms)
         if observation.holds != subject.latest.holds:
-            # A spike may begin and end between two calls of `changes`.
+            # Check now whether to fire, because a spike may begin and end between two calls of `changes`.
             held_ms = (
                 observation.at_ms - subject.since_ms if observation.held_ms is None else observation.held_ms
             )
@@ -146,14 +159,17 @@ class Evaluator:
         subject.latest = observation
         if observation.holds:
             subject.since_ms = min(subject.since_ms, observation.at_ms - (observation.held_ms or 0))
-            # With `for_ms`, wait for the next events, which may have arrived already and can still show a break.
+            # Fire at once only if `for_ms` is 0. Otherwise, events that are still unread may interrupt the wait.
             if not self._for_ms:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
             del self._subjects[observation.subject]
 
     def move_wait(self, name: str, held_ms: int) -> None:
-        """Correct how long the condition had held at the latest observation, because of an earlier event."""
+        """Correct how long the condition had held when subject `name` was last observed.
+
+        This is needed when an older event arrives out of order and changes the start of the `for_ms` wait.
+        """
         self._restored.pop(name, None)
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds:
@@ -161,14 +177,20 @@ class Evaluator:
             subject.since_ms = subject.latest.at_ms - held_ms
 
     def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
-        """Let a wait begin earlier, unless it has had a break since the first check."""
+        """Move the start of a subject's `for_ms` wait back to `since_ms`.
+
+        Does nothing if the condition has been false at any time since `first_check_ms`.
+        """
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds and subject.since_ms <= first_check_ms:
             subject.since_ms = min(subject.since_ms, since_ms)
 
     def changes(self, now_ms: int) -> list[Observation]:
-        """The changes since the last call, in order. A subject fires if `holds` is true, and is over otherwise."""
-        # A stored wait ends if its subject is not observed for some time, such as a member that has left.
+        """Return, in order, an observation for each subject that started or stopped firing since the last call.
+
+        `holds` is true if the subject started firing, and false if it stopped.
+        """
+        # Drop a restored wait if its subject stays unobserved for long, as a member that has left does.
         self._restored = {
             name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS
         }
@@ -201,11 +223,14 @@ class Evaluator:
 
 
 def and_more(subjects: list[str]) -> str:
-    """How many subjects are beyond the limit. The last ones are named, so that a crowd does not hide a newcomer."""
+    """Return the message "and N more: ..." for the subjects that exceed `MAX_FIRING`.
+
+    The message names the most recent subjects, so that a new subject is visible among many old ones.
+    """
     names = ", ".join(map(short, reversed(subjects[-NAMED_SUBJECTS:])))
     return f"and {len(subjects):,} more: {names}{', ...' if len(subjects) > NAMED_SUBJECTS else ''}"
 
 
 def short(name: str) -> str:
-    """A name for a message. Messages are stored, so their length is limited."""
+    """Truncate a name for use in a message. Messages are stored, so their length is limited."""
     return name if len(name) <= NAME_CHARACTERS else f"{name[:NAME_CHARACTERS]}..."

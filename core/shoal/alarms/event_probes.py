@@ -1,4 +1,7 @@
-"""Probes for conditions about events: values and silence. They use the time at which an event happened."""
+"""Probes for the alarm conditions that depend on events: a field's value, and a stream's silence.
+
+These probes use the time at which an event happened, which may be earlier than its arrival.
+"""
 
 from __future__ import annotations
 
@@ -26,17 +29,20 @@ from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
 PAGE: Final = 200
 FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
-"""The maximum number of past events that a probe reads, both in the store and in one stream."""
+"""The maximum number of past events that a probe reads, whether from the whole store or from one stream."""
 SEARCHED_EVENTS: Final = 1_000
-"""How far back a value is searched in a stream that the alarm neither names nor is known to follow."""
+"""How many events a probe searches backward for a stream's latest value.
+
+`REPLAYED_EVENTS` applies instead if the alarm's rule names the stream, or its stored state lists the stream.
+"""
 READ_COST: Final = 10
 """A read costs about as much as decoding this many events."""
 SCAN_COST: Final = 5_000
-"""How much work one poll spends on the scan of streams, counted in events."""
+"""The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
 PAUSE_FACTOR: Final = 20
-"""A silence probe pauses this many times as long as it took to check its streams."""
+"""After checking its streams, a silence probe pauses for this multiple of the time that the check took."""
 LATE_WARNING_MS: Final = 600_000
-"""A stream that gets only outdated readings for this long probably has a clock that was reset."""
+"""Warn if a stream receives only outdated readings for this long: the device's clock was probably reset."""
 RESTART_REPORTS: Final = frozenset(
     f"device.{name}"
     for name in (
@@ -44,7 +50,7 @@ RESTART_REPORTS: Final = frozenset(
         *("update_trying", "update_delayed", "update_failed", "update_refused", "updated"),
     )
 )
-"""What a microcontroller reports when it restarts. It does so even if its sensor is dead."""
+"""The event types that a microcontroller sends when it restarts, even if its sensor is dead."""
 
 
 class _EventProbe(Probe[C]):
@@ -66,7 +72,10 @@ class _EventProbe(Probe[C]):
         )
 
     async def _now(self) -> WallReading:
-        """The time from which ages are computed. If the clock is not set, it is at least that of the last event."""
+        """Return the current time, for computing the ages of events.
+
+        If the clock is not set during the first poll, the result is no earlier than the store's newest event.
+        """
         now = self._clock.wall()
         if now.quality != "unknown" or self._started:
             return now
@@ -79,17 +88,17 @@ class _EventProbe(Probe[C]):
     async def _read_backward(
         self, stream_id: str, start: int | None, take: Callable[[Event], int | None], known: int = NO_STREAM
     ) -> None:
-        """Call `take` for each matching event of a stream, backward from the version `start` or from the end.
+        """Call `take` for each matching event of a stream, backward from version `start` or from the end.
 
-        `take` returns the time before which events cannot change its result, or None if no further event can. Versions
-        up to `known` are left out.
+        `take` returns a cutoff time: events that happened earlier are of no interest to it. It returns None to stop the
+        read. Events at or before version `known` are skipped.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0
         while read < REPLAYED_EVENTS:
             async with self._fields.reading:
                 if types and read >= PAGE:
-                    # The type is rare in this stream, so the index of types is faster.
+                    # The wanted event types are rare in this stream, so reading by the type index is faster.
                     selection = replace(self._selection, stream_pattern=stream_id, since=since)
                     events, position = await self._read_by_type(selection, position)
                     done = position is None
@@ -98,14 +107,14 @@ class _EventProbe(Probe[C]):
                     done, position = start is None, events[-1].position if events else position
                 self._cost += READ_COST + len(events)
                 for event in events:
-                    if event.stream_id != stream_id:  # an id may contain wildcards
+                    if event.stream_id != stream_id:  # `*` or `?` in the id can match other streams
                         continue
                     if event.version <= known:
                         return
                     if types and event.event_type not in types:
                         continue
                     since_us = take(event)
-                    if since_us is None or event.epoch_us <= since_us:  # nothing happens after it arrives
+                    if since_us is None or event.epoch_us <= since_us:  # earlier arrivals are all too old
                         return
                     if since_us > EARLIEST_US + PROMPT_US:
                         since = timestamp(since_us - PROMPT_US)
@@ -121,7 +130,7 @@ class _EventProbe(Probe[C]):
             page = await self._store.streams.read_page(
                 stream_id, start, count, "backward", since=since, consistency="local"
             )
-        except (StreamNotFound, StreamTombstoned):  # the next check reports that it was deleted
+        except (StreamNotFound, StreamTombstoned):  # the next poll reports the stream as deleted
             return [], None
         return page.events, page.next
 
@@ -150,11 +159,14 @@ class _Silence:
 
 
 class SilenceProbe(_EventProbe[SilentCondition]):
-    """Compares the versions of streams from check to check, and reads only the end of those that have changed."""
+    """Detects silent streams by comparing stream versions between polls.
+
+    Only the newest events of the streams whose version has changed are read.
+    """
 
     def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
-        # The evaluator does not wait, because a stream is reported as silent only after `for_ms`.
+        # This probe waits for `for_ms` itself before it reports silence, so the evaluator's wait is 0.
         self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         self._silences: dict[str, _Silence] = {}
@@ -164,7 +176,10 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """The wait of a stream is known from its events, so only that of a pattern without streams is stored."""
+        """Map the stream pattern to the time since which it has matched no stream, if it matches none.
+
+        The silence of an existing stream need not be stored, because it can be computed from the stream's events.
+        """
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
     def backdate(self, first_check_ms: int) -> None:
@@ -197,7 +212,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
-        else:  # The pattern itself is silent. Otherwise nobody would notice a misspelt one.
+        else:  # Report the pattern itself as silent, so that a misspelt pattern is noticed.
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
@@ -206,7 +221,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         self._clear_all_but(versions or [pattern], "was deleted")
 
     async def _check(self, stream_id: str, version: int) -> None:
-        """Restart the wait if the stream has a new event that happened after all its earlier events."""
+        """Restart a stream's silence timer if a new event has a later timestamp than all earlier events."""
         silence, now = self._silences.get(stream_id) or _Silence(self._now_ms()), await self._now()
         newest: Event | None = None
         newest_us = EARLIEST_US
@@ -227,7 +242,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # Regardless of the clock, a stream that fired before a restart needs a new event.
+                # If the alarm fired before a restart, only a new event may end it, whatever the clock says.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._observe_now(stream_id, "gets events again", holds=False)
@@ -238,7 +253,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
     async def _stream_age_ms(self, stream_id: str) -> int:
         try:
             page = await self._store.streams.read_page(stream_id, None, 1, consistency="local")
-        except (StreamNotFound, StreamTombstoned):  # the next check reports that it was deleted
+        except (StreamNotFound, StreamTombstoned):  # the next poll reports the stream as deleted
             return 0
         return max(
             (age_ms(event, self._clock.wall(), just_arrived=False) for event in page.events), default=0
@@ -251,7 +266,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         )
 
     async def _list(self) -> dict[str, int] | None:
-        """The versions of the streams that match; None if there are too many."""
+        """Map each matching stream to its version. Return None if more than `MAX_SUBJECTS` streams match."""
         found: dict[str, int] = {}
         after = None
         while True:
@@ -260,15 +275,16 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if len(found) > MAX_SUBJECTS:
                 return None
             if (after := page.next) is None:
-                # The summaries of a board are silent for a minute at a time, and would report each outage twice.
+                # Skip each board's stream of per-minute summaries. It is normally silent for a minute at a time, and
+                # would report each outage of the board a second time.
                 summaries = {f"{name}-minutes" for name in found if name.startswith("board-")}
                 return {name: version for name, version in found.items() if name not in summaries}
 
 
 class ValueProbe(_EventProbe[ValueCondition]):
-    """Reads every new event that matches, so that it misses no spike.
+    """Checks a field's value in every new matching event, so that no spike is missed.
 
-    It also scans all matching streams once for their latest value, a limited number in each poll.
+    The probe also scans all matching streams once for their latest value. The scan is spread over several polls.
     """
 
     def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
@@ -277,15 +293,15 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._unscanned = [*state.firing, *state.pending]
         self._searched_deeply = {*self._unscanned, condition.stream}
         self._scan_after: str | None = ""
-        """The cursor of the scan in the list of streams; None after its last page."""
+        """The scan's cursor in the list of streams, or None once the last page has been read."""
         self.scanning = True
         self._timelines: dict[str, Timeline] = {}
         self._has_events = False
         self._stream_with_value: str | None = None
         self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
-        """The streams whose latest value cannot be compared, with the time and position of that value."""
+        """Map each stream whose latest value cannot be compared to ((time, position), value)."""
         self._late_ms: dict[str, tuple[int, int]] = {}
-        """When the first and the last outdated reading arrived, for streams that have had no other since."""
+        """Map each stream that is receiving only outdated readings to the arrival times of the first and last."""
         self._deletes: int | None = None
 
     async def poll(self) -> None:
@@ -298,7 +314,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self.warning = self._warning()
 
     async def _forget_deleted_streams(self) -> None:
-        self._timelines.clear()  # a stream may have been created again; the others are rebuilt when needed
+        self._timelines.clear()  # a deleted stream may exist again; timelines are rebuilt on demand
         followed = {*self.evaluator.holding, *self._unreadable, *self._late_ms, self._stream_with_value}
         for stream_id in filter(None, followed):
             if not await self._store.streams.exists(stream_id, consistency="local"):
@@ -324,7 +340,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._scan_after = page.next
 
     async def _read_new_events(self) -> None:
-        """Evaluate the events after `position` in batches, which split only a very large append."""
+        """Evaluate the events after `position` in batches. An append stays in one batch unless it is very large."""
         head, after = self._store.head, self.position
         batch: list[tuple[Event, Value]] = []
         while after < head:
@@ -338,13 +354,14 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self.position = after
 
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
-        if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # they arrived together
+        if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # A backlog may come in several appends, and a wait must see all of it. A live reading ends the backlog.
+        # With `for_ms`, keep a backlog in one batch even if it spans several appends, because any of its readings can
+        # interrupt the wait. A reading that arrived without delay marks the end of the backlog.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _take_batch(self, batch: list[tuple[Event, Value]]) -> None:
-        """Evaluate events in the order in which they happened, and empty the list."""
+        """Evaluate the events of `batch` in the order in which they happened, then clear `batch`."""
         now = self._clock.wall()
         for event, value in sorted(batch, key=lambda each: time_of(each[0], now)):
             await self._take(event, value)
@@ -353,7 +370,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
         batch.clear()
 
     async def _read_values(self, after: int) -> tuple[list[tuple[Event, Value]], int]:
-        """The events of a page that have the field, with its value in place of their payload, and the next cursor."""
+        """Read one page of events, and return (event, field value) pairs and the next cursor.
+
+        Events that lack the field are omitted. The payloads of the returned events are cleared to save memory.
+        """
         async with self._fields.reading:
             page = await self._store.streams.read_events(
                 self._selection, after, self._page, consistency="local"
@@ -370,7 +390,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         return self._fields.value(event, self._condition.field)
 
     async def _rebuild_timeline(self, stream_id: str, start: int | None) -> None:
-        """Rebuild a timeline from the events up to `position`. Only its latest reading is evaluated."""
+        """Rebuild a stream's timeline from its events up to `position`, and evaluate only the latest reading."""
         timeline, now = Timeline(), await self._now()
         latest: Event | None = None
         remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
@@ -409,7 +429,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._keep(stream_id, Timeline())
         timeline = self._timelines[stream_id]
         timeline.follow_clock(time_us, now.epoch_us)
-        if live:  # it is the latest value even if the clock was set back
+        if live:  # a reading that arrives without delay is the latest, even if the clock was set back
             self._unreadable.pop(stream_id, None)
         if (reading := self._reading(event, value, time_us, timeline)) is None:
             return
@@ -426,7 +446,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
 
     def _keep(self, stream_id: str, timeline: Timeline) -> None:
         if len(self._timelines) >= MAX_SUBJECTS:
-            self._timelines.clear()  # they are rebuilt when they are needed
+            self._timelines.clear()  # timelines are rebuilt on demand
         self._timelines[stream_id] = timeline
 
     def _observe(self, stream_id: str, reading: Reading, held_ms: int, age: int) -> None:
@@ -435,7 +455,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
         )
 
     def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
-        """Compare a value with the condition, and keep `_unreadable` current. None if it cannot be compared."""
+        """Compare `value` with the condition and return the reading, or None if the value cannot be compared.
+
+        Also updates `_unreadable`.
+        """
         if value is None:
             return None
         stream_id, order = event.stream_id, (time_us, event.position)

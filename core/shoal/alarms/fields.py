@@ -1,4 +1,4 @@
-"""Decodes each event once for all value alarms of a store, and keeps only the fields that they compare."""
+"""A cache of the event fields that a store's value alarms compare, so that each event is decoded only once."""
 
 from __future__ import annotations
 
@@ -16,11 +16,14 @@ _ENTRY_BYTES: Final = 200
 _VALUE_BYTES: Final = 50
 
 Value = str | float | bool | tuple[()] | None
-"""A field's value, small enough to keep. The empty tuple stands for objects, arrays and binary data."""
+"""A field's value in a compact form for caching. The empty tuple stands for objects, arrays and binary data."""
 
 
 class FieldCache:
-    """Field values by event. Hold the lock `reading` while a page of events is in memory, so only one page is."""
+    """Caches the watched field values of recent events.
+
+    Callers hold the lock `reading` while they process a page of events, so that only one page is in memory at a time.
+    """
 
     def __init__(self) -> None:
         self.reading = asyncio.Lock()
@@ -33,10 +36,10 @@ class FieldCache:
         self._values.clear()
 
     def value(self, event: Event, field: str) -> Value:
-        """The value of a watched field, or None if the event has none."""
+        """Return the value of a watched field, or None if the event lacks that field."""
         values = self._values.get(event.position)
         if values is None:
-            data = decode_payload(event.data_raw, event.content_type)  # `event.data` would keep all of it
+            data = decode_payload(event.data_raw, event.content_type)  # `event.data` would cache it all
             found = ((name, value_at(data, path)) for name, path in self._paths.items())
             values = {name: _small(value) for name, value in found if value is not None}
             self._values[event.position] = values
@@ -47,5 +50,5 @@ class FieldCache:
 
 def _small(value: Any) -> Value:
     if isinstance(value, str):
-        return value[: TEXT_CHARACTERS + 1]  # still longer than any text that it is compared with
+        return value[: TEXT_CHARACTERS + 1]  # one extra character, so that a cut text never matches `equals`
     return value if isinstance(value, int | float) else ()

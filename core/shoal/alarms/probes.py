@@ -1,4 +1,4 @@
-"""Probes check the condition of an alarm, and report for which subjects it holds. See also `event_probes`."""
+"""Probes, which check an alarm's condition and report the subjects that meet it. See also `event_probes`."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ C = TypeVar("C")
 
 
 class Members(Protocol):
-    """The members of the cluster as the leader sees them, including itself."""
+    """The members of the cluster, including the leader, as the leader sees them."""
 
     def responding(self) -> Mapping[str, bool]:
-        """Whether each member responds, by node id."""
+        """Map each member's node id to whether the member responds."""
 
     async def disk_percent(self, node_id: str) -> float | None:
-        """How full the disk of a member is; None if it does not respond."""
+        """Return the percentage of a member's disk that is used, or None if the member does not respond."""
 
 
 class Sources(NamedTuple):
@@ -50,18 +50,21 @@ class Probe(ABC, Generic[C]):
         self._now_ms = self._clock.monotonic_ms
         self.position = state.position
         self.warning: str | None = None
-        """Why the condition cannot be checked as intended, such as a field that no event has."""
+        """A warning that the condition cannot be checked as intended, for example because no event has the field."""
         self._stored_since_us = dict(state.pending)
         self._stored_since_ms = self._stored_waits()
         self.evaluator = Evaluator(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """The waiting periods that the next leader needs to know."""
+        """Map each subject that is waiting out `for_ms` to the start of its wait, to be stored for the next leader."""
         return self.evaluator.waiting_since_ms
 
     def backdate(self, first_check_ms: int) -> None:
-        """Recompute the waits that began before the first check, after the clock has been set."""
+        """Recompute the start of each stored `for_ms` wait, now that the wall clock has been set.
+
+        Only waits that began before `first_check_ms` are changed.
+        """
         for name, since_ms in self._stored_waits().items():
             self.evaluator.backdate(name, since_ms, first_check_ms)
 
@@ -128,5 +131,5 @@ class LagProbe(Probe[LagCondition]):
         else:
             self.warning = None
             counted, above = stats.lag - stats.uncounted, self._condition.above
-            if counted > above or stats.lag <= above:  # otherwise the next check continues the count
+            if counted > above or stats.lag <= above:  # otherwise the count is too incomplete to decide yet
                 self._observe_now(name, f"is {counted:,} events behind", holds=counted > above)

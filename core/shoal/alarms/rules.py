@@ -1,4 +1,4 @@
-"""The rules of alarms: their conditions, what makes one valid, and how it reads as a sentence."""
+"""Alarm rules: the types of conditions, their validation, and their descriptions in plain English."""
 
 from __future__ import annotations
 
@@ -30,14 +30,17 @@ class _Condition(
 
 
 class SilentCondition(_Condition, frozen=True, tag="silent"):
-    """A stream gets no event, or none of `types`. `stream` is an id or a pattern; each match counts on its own."""
+    """A stream receives no events, or no events of the given `types`.
+
+    `stream` is an id or a pattern. Each stream that matches is checked separately.
+    """
 
     stream: str
     types: Annotated[tuple[str, ...], Meta(max_length=MAX_TYPES)] = ()
 
 
 class ValueCondition(_Condition, frozen=True, tag="value"):
-    """The latest value at `field` in a stream is greater than `above`, less than `below`, or the text `equals`."""
+    """A stream's latest value of `field` is greater than `above`, less than `below`, or equal to `equals`."""
 
     field: str
     stream: str | None = None
@@ -47,13 +50,13 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
     equals: Annotated[str, Meta(max_length=TEXT_CHARACTERS)] | None = None
 
     def compare(self, value: Any) -> tuple[bool, str] | None:
-        """Whether a value meets the condition, and the value in words. None if it cannot be compared."""
+        """Return whether `value` meets the condition and a description of it, or None if it cannot be compared."""
         number = number_in(value)
         if self.equals is not None:
             if not isinstance(value, str | int | float):
                 return None
             text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-            # Two texts are compared as they are, since the code "007" is not "7".
+            # A string value is never compared as a number, because the code "007" must differ from "7".
             same_number = (
                 not isinstance(value, str) and number is not None and number == number_in(self.equals)
             )
@@ -88,11 +91,11 @@ AlarmCondition = SilentCondition | ValueCondition | DiskCondition | LagCondition
 
 
 class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An alarm fires when its condition has held for `for_ms`.
+    """An alarm's rule. The alarm fires when `condition` has held for `for_ms`.
 
-    `notify` has URLs: `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
-    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. To keep a target that the alarm has, it is enough to
-    send it as it is shown, with its secrets hidden.
+    `notify` lists the target URLs: `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
+    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. When you update an alarm, you can keep an existing
+    target by sending its URL as the API shows it, with the secrets hidden.
     """
 
     condition: AlarmCondition
@@ -103,7 +106,7 @@ class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def at_level_2(condition: AlarmCondition) -> AlarmCondition:
-    """A condition without the fields that nodes and clients of feature level 2 refuse."""
+    """Return `condition` without the fields that nodes and clients at feature level 2 would refuse."""
     match condition:
         case SilentCondition():
             return msgspec.structs.replace(condition, types=())
@@ -114,7 +117,7 @@ def at_level_2(condition: AlarmCondition) -> AlarmCondition:
 
 
 def check_level_2(condition: AlarmCondition) -> None:
-    """Raises InvalidRequest, with the remedy, if a condition has a field that feature level 2 does not support."""
+    """Raise InvalidRequest, with upgrade advice, if `condition` uses a field that feature level 2 lacks."""
     if at_level_2(condition) != condition:
         field = "equals" if isinstance(condition, ValueCondition) else "types"
         raise InvalidRequest(
@@ -125,7 +128,10 @@ def check_level_2(condition: AlarmCondition) -> None:
 
 
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
-    """The rule, with hidden targets replaced by the former ones that they stand for. Raises InvalidRequest."""
+    """Validate a rule, and return it with the full URL of each target. Raises InvalidRequest.
+
+    A target URL with hidden secrets is replaced by the matching URL in `former_targets`.
+    """
     match rule.condition:
         case SilentCondition(stream, types):
             _check_selection(stream, types, limits)
@@ -146,7 +152,10 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
 
 
 def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
-    """The targets that are shown as `hidden`. If several look alike, a list that omits one of them is refused."""
+    """Return the URLs in `former_targets` that equal `hidden` once their secrets are hidden.
+
+    Raises ValueError unless exactly `count` URLs match, because it would be unclear which targets to keep.
+    """
     meant = [url for url in former_targets if hide_secrets(url) == hidden]
     if len(meant) != count:
         raise ValueError("it is not known what *** in this target stands for: give the whole URL")
@@ -179,7 +188,7 @@ def _check_value(condition: ValueCondition, limits: Limits) -> None:
 
 
 def describe(rule: AlarmRule) -> str:
-    """The rule as one sentence."""
+    """Describe the rule in one sentence."""
     match rule.condition:
         case SilentCondition(stream, types):
             what = f"{stream} gets no {' or '.join(types)} event" if types else f"{stream} gets no event"
@@ -199,6 +208,6 @@ def describe(rule: AlarmRule) -> str:
 
 
 def duration(ms: int) -> str:
-    """A duration in the largest unit that gives a whole number, such as `10 minutes`."""
+    """Format a duration in the largest unit that gives a whole number, such as `10 minutes`."""
     unit, count = next((unit, ms // size) for unit, size in _UNITS.items() if ms % size == 0)
     return f"{count} {unit}" if count == 1 else f"{count} {unit}s"

@@ -1,4 +1,4 @@
-"""Runs the alarms of all stores while this node leads. Without alarms it has no timer, and does nothing."""
+"""Runs the alarms of all stores while this node is the leader. If there are no alarms, no timer runs."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ class AlarmNode(Protocol):
 
 
 class AlarmRunner:
-    """Keep `run` running under a supervisor, and call `wake` when the leader may have changed."""
+    """Starts and stops the alarms of all stores as leadership changes.
+
+    The owner runs `run` under a supervisor, and calls `wake` whenever the leader may have changed.
+    """
 
     def __init__(self, node: AlarmNode, members: Members) -> None:
         self._node = node
@@ -40,7 +43,7 @@ class AlarmRunner:
         self._failures: list[BaseException] = []
 
     def wake(self) -> None:
-        """Have `run` check whether this node leads."""
+        """Wake `run`, so that it checks whether this node is the leader."""
         self._woken.set()
 
     async def of(self, store_name: str) -> StoreAlarms:
@@ -52,7 +55,7 @@ class AlarmRunner:
             return await self._load(store_name)
 
     async def run(self) -> None:
-        """Run until cancelled. Raises the error with which an alarm has failed; the next run reloads all alarms."""
+        """Run until cancelled. If an alarm fails, raise its error; the next call then reloads all alarms."""
         try:
             while not self._failures:
                 self._woken.clear()

@@ -1,4 +1,4 @@
-"""One alarm on the leader: a task that evaluates it, and a task for each target that delivers its notifications."""
+"""Runs one alarm on the leader, with one task for evaluation and one delivery task per target."""
 
 from __future__ import annotations
 
@@ -31,9 +31,12 @@ from shoal.errors import NotFound, ShoalError
 from shoal.types import timestamp
 
 FIRST_CHECK_S: Final = 2.0
-"""How long a response waits for the first check of an alarm."""
+"""How long a request that sets an alarm waits for the alarm's first check before it responds."""
 UNSTORED_WAIT_MS: Final = 60_000
-"""A waiting period is stored after this time, or after a tenth of its length, so that short spikes write nothing."""
+"""How long a condition must hold before the start of its `for_ms` wait is stored.
+
+A tenth of `for_ms` applies instead if that is shorter. The delay keeps short spikes from causing writes.
+"""
 
 _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
     SilentCondition: SilenceProbe,
@@ -47,9 +50,9 @@ _log = logging.getLogger("shoal.alarms")
 
 
 class AlarmContext(NamedTuple):
-    """The dependencies of an alarm. `changed` marks its state as changed, and `save` makes all changes durable.
+    """The dependencies of an alarm. `changed` marks the alarm's state as dirty, and `save` persists all changes.
 
-    `stores_waits` returns whether the feature level allows `AlarmState.pending`.
+    `stores_waits` returns whether the cluster's feature level allows storing `AlarmState.pending`.
     """
 
     sources: Sources
@@ -70,7 +73,7 @@ class RunningAlarm:
         self._error: str | None = None
         self._checked = asyncio.Event()
         self._first_check_ms: int | None = None
-        # The time is unknown after a boot without a hardware clock, for example.
+        # The wall clock may not be set yet, for example after booting without a hardware clock.
         self._awaits_clock = self._clock.wall().quality == "unknown"
         self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save))
 
@@ -96,12 +99,15 @@ class RunningAlarm:
         return self._probe.warning
 
     async def until_checked(self) -> None:
-        """Wait a short time for the first check, so that the view can include its warning."""
+        """Wait briefly for the alarm's first check, so that `view` can include any warning from that check."""
         with suppress(TimeoutError):
             await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_S)
 
     def state_with(self, rule: AlarmRule) -> AlarmState:
-        """The state from which another rule continues. What fired under another condition is over."""
+        """Return the state with which the alarm continues when its rule changes to `rule`.
+
+        If the condition changes, all subjects stop firing.
+        """
         state = self.state.with_rule(rule)
         if rule.condition != self.state.rule.condition:
             state.position, state.pending, state.overflow = self._store.head, {}, 0
@@ -114,7 +120,7 @@ class RunningAlarm:
         return await self._outbox.test(self._notice("test", "", "this is a test"))
 
     async def run(self) -> None:
-        """Evaluate and deliver until cancelled."""
+        """Evaluate the alarm and deliver its notifications until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._evaluate_repeatedly())
             tasks.create_task(self._outbox.run())
@@ -126,7 +132,7 @@ class RunningAlarm:
                 await self._save()
             except NotFound:  # the store was dropped
                 raise
-            except (ShoalError, OSError) as error:  # must not stop the other alarms
+            except (ShoalError, OSError) as error:  # one alarm's error must not stop the other alarms
                 if self._error is None:
                     _log.warning("alarm %r cannot be evaluated, and keeps trying: %s", self.name, error)
                 self._error = str(error)
@@ -144,7 +150,7 @@ class RunningAlarm:
         if self._awaits_clock and self._clock.wall().quality != "unknown":
             self._awaits_clock = False
             probe.backdate(self._first_check_ms)
-        state.position = probe.position  # this alone causes no write; it is saved with the next change
+        state.position = probe.position  # not marked dirty; it is saved along with the next change
         for change in probe.evaluator.changes(now_ms):
             self._record(change)
         if (message := probe.evaluator.overflow.announce(now_ms, scanning=probe.scanning)) is not None:
@@ -161,7 +167,7 @@ class RunningAlarm:
         pending: dict[str, int] = {}
         for subject, since_ms in self._probe.waiting_since_ms.items():
             since_us = now_us - (now_ms - since_ms) * 1_000
-            # A wait is stored again only if a break or a change of the clock has moved it.
+            # Keep the stored start of a wait unless an interruption or a clock change has moved the start.
             if subject in stored and (
                 self._awaits_clock or abs(stored[subject] - since_us) <= (least_ms + 1_000) * 1_000
             ):
@@ -178,7 +184,7 @@ class RunningAlarm:
         self.state.record(notice, change.version)
 
     def _announce(self, notice: Notice) -> None:
-        """Log a notice that is about to be queued, and have it saved and sent."""
+        """Log a notice that is about to be queued, mark the state as dirty, and wake the delivery tasks."""
         _log.info("%s", self._notification(notice).text)
         if MAX_WAITING in self.state.waiting:
             _log.warning("alarm %r drops its oldest undelivered notification: check its targets", self.name)

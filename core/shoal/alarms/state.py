@@ -1,4 +1,4 @@
-"""What is stored of alarms: their rules, what fires, and the notifications that wait for delivery."""
+"""The stored state of an alarm: its rule, its firing subjects, and its undelivered notifications."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from shoal.alarms.notify.targets import hide_secrets
 from shoal.alarms.rules import AlarmRule
 
 MAX_WAITING: Final = 200
-"""How many notifications of one alarm wait. Beyond that, the oldest are dropped."""
+"""The maximum number of undelivered notifications per alarm. Beyond that, the oldest are dropped."""
 
 Status = Literal["firing", "over", "test"]
 
@@ -27,7 +27,7 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """Since when and why a subject fires. For `version`, see Observation."""
+    """When and why an alarm began to fire for a subject. For `version`, see `Observation`."""
 
     since: str
     message: str
@@ -35,12 +35,12 @@ class Incident(msgspec.Struct, frozen=True):
 
 
 class AlarmState(msgspec.Struct, omit_defaults=True):
-    """One alarm. Events up to `position` have been evaluated.
+    """The stored state of one alarm. Events up to `position` have been evaluated.
 
-    `waiting` counts, for each target of the rule, the notices at the end of `outbox` that it has not received yet.
-    `pending` has the subjects that wait for `for_ms`, with the start of each wait in microseconds since 1970.
-    `overflow` is the number of subjects beyond the limit that was announced last. These two are stored from feature
-    level 3 on.
+    `waiting[i]` is the number of notices at the end of `outbox` that the rule's target i has not received yet.
+    `pending` maps each subject that is waiting out `for_ms` to the start of its wait, in microseconds since 1970.
+    `overflow` is how many subjects exceeded `MAX_FIRING` according to the last notification. `pending` and `overflow`
+    are stored only at feature level 3 or higher.
     """
 
     rule: AlarmRule
@@ -52,7 +52,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     overflow: int = 0
 
     def record(self, notice: Notice, version: int | None = None) -> None:
-        """Record that a subject fires or is over, and queue the notice for every target."""
+        """Record that a subject started or stopped firing, and queue the notice for every target."""
         if notice.state == "firing":
             self.firing[notice.subject] = Incident(notice.time, notice.message, version)
         else:
@@ -66,19 +66,20 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         self._trim()
 
     def waiting_for(self, target: int) -> list[Notice]:
-        """The notices that the target with this index has not received, oldest first."""
+        """Return the notices that the target at index `target` has not received, oldest first."""
         return self.outbox[len(self.outbox) - self.waiting[target] :]
 
     def delivered(self, target: int, notice: Notice) -> None:
-        """Record a delivery. The notice may have been dropped while it was being sent."""
+        """Record that `target` received `notice`. Does nothing if the notice was dropped while it was in flight."""
         if self.waiting_for(target)[:1] == [notice]:
             self.waiting[target] -= 1
             self._trim()
 
     def with_rule(self, rule: AlarmRule) -> AlarmState:
-        """A copy with another rule. Targets that remain keep their undelivered notices."""
+        """Return a copy of this state that uses `rule`. Targets that are in both rules keep their queued notices."""
         before = dict(zip(self.rule.notify, self.waiting, strict=True))
-        # A target is still the same if its password is corrected, or is given again after a restore.
+        # Match targets without their secrets, so that a target keeps its queue when its password is corrected or is
+        # entered again after a restore.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
         waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
         return AlarmState(
@@ -90,7 +91,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
 
 def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
-    """An alarm with its secrets hidden, and the full URLs of its targets."""
+    """Encode an alarm as two JSON documents: its state with secrets hidden, and the full URLs of its targets."""
     public = replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
     if level_2:
         public = replace(public, pending={}, overflow=0)
@@ -98,7 +99,7 @@ def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
 
 
 def decode(content: bytes, secrets: bytes | None) -> AlarmState:
-    """The reverse of `encode`. Without `secrets`, as after a restore, the targets stay in their hidden form."""
+    """Decode the output of `encode`. If `secrets` is None, as after a restore, the target URLs stay hidden."""
     alarm = msgspec.json.decode(content, type=AlarmState)
     if secrets is not None:
         alarm.rule = replace(alarm.rule, notify=msgspec.json.decode(secrets, type=tuple[str, ...]))

@@ -1,4 +1,4 @@
-"""The alarms of one store during one term of its leader: changes them, saves them, and runs their tasks."""
+"""Manages the alarms of one store for one leader term: updates them, saves them, and runs their tasks."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class StoreAlarms:
 
     @property
     def current(self) -> bool:
-        """Whether this node still leads in the same term and the store exists."""
+        """Whether the store still exists, and this node is still the leader in the term that loaded the alarms."""
         return self._collection.writable
 
     async def start(self) -> None:
@@ -63,7 +63,7 @@ class StoreAlarms:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)  # `_ended` reports errors
 
     def list(self) -> AlarmList:
-        """All alarms, in a form that clients of feature level 2 can read."""
+        """Return all alarms, in a form that clients at feature level 2 can read."""
         views = [self._alarms[name].view() for name in sorted(self._alarms)]
         for index, view in enumerate(views):
             if (reduced := at_level_2(view.condition)) != view.condition:
@@ -103,7 +103,7 @@ class StoreAlarms:
             await self._replace(self.get(name).name, None)
 
     async def _replace(self, name: str, state: AlarmState | None) -> None:
-        """Save an alarm, or its removal. Only then does the change take effect."""
+        """Save an alarm's new state, or delete the alarm if `state` is None. Apply the change only after saving."""
         await self._write({name: state})
         self._alarms.pop(name, None)
         if name in self._tasks:
@@ -112,7 +112,7 @@ class StoreAlarms:
             self._start(name, state)
 
     def _start(self, name: str, state: AlarmState) -> None:
-        # These are not loaded on a node without alarms.
+        # Imported late, so that a node without alarms never loads these modules.
         from shoal.alarms.probes import Sources
         from shoal.alarms.running_alarm import AlarmContext, RunningAlarm
 
@@ -135,7 +135,7 @@ class StoreAlarms:
             self._on_failure(error)
 
     async def _save_changes(self) -> None:
-        """Make the store equal to what is in memory, after a change or after a write whose outcome is unknown."""
+        """Save every alarm that has changed in memory, or whose last write had an unknown outcome."""
         async with self._saving:
             alarms = self._alarms
             await self._write(
@@ -153,5 +153,5 @@ class StoreAlarms:
         try:
             await self._collection.save(items)
         except BaseException:
-            self._unsaved.update(dict.fromkeys(states))  # it is not known what the store has now
+            self._unsaved.update(dict.fromkeys(states))  # the write may or may not have been applied
             raise

@@ -1,4 +1,4 @@
-"""Orders the readings of a stream by when they happened, in whatever order they arrive. It is pure."""
+"""Orders a stream's readings by when they happened, regardless of arrival order. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -11,9 +11,15 @@ from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
 PROMPT_US: Final = 1_000
-"""Appends that share a log entry have one time, but their arrivals are a microsecond apart."""
+"""An event whose timestamp precedes its arrival time by less than this counts as having arrived without delay.
+
+Appends that share a log entry get the same timestamp, but their arrival times are a microsecond apart.
+"""
 MAX_DELAY_US: Final = 86_400_000_000
-"""A reading that arrives later than this comes from an import or a wrong clock, so its age counts from its arrival."""
+"""The longest plausible delay between a reading and its arrival.
+
+A longer delay indicates an import or a wrong clock, so the reading's age is then measured from its arrival.
+"""
 KEPT_TIMES: Final = 16
 
 
@@ -27,7 +33,7 @@ class Reading(NamedTuple):
 
 
 def time_of(event: Event, now: WallReading) -> int:
-    """When an event happened. A time after its arrival counts as the arrival, if the node trusts its clock."""
+    """Return when an event happened. If the node trusts its clock, the result is capped at the arrival time."""
     if 0 <= event.epoch_us - event.clock_us < PROMPT_US:
         return event.epoch_us
     trusted = now.quality != "unknown" or event.clock_us > LAST_US
@@ -35,7 +41,7 @@ def time_of(event: Event, now: WallReading) -> int:
 
 
 def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:
-    """How long ago an event happened. If the event `just_arrived`, clock jumps since its arrival are ignored."""
+    """Return how long ago an event happened. With `just_arrived`, ignore clock jumps since the event arrived."""
     arrived_us = min(event.epoch_us, now.epoch_us)
     delay_us = arrived_us - time_of(event, now)
     since_arrival_us = 0 if just_arrived else now.epoch_us - arrived_us
@@ -43,7 +49,7 @@ def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:
 
 
 class Timeline:
-    """The latest reading of a stream, and since when the condition has held without a break."""
+    """Tracks a stream's latest reading, and the time since which the condition has held continuously."""
 
     __slots__ = ("_holding_us", "cleared_us", "latest")
 
@@ -55,15 +61,15 @@ class Timeline:
 
     @property
     def since_us(self) -> int | None:
-        """When the condition began to hold; None if it does not."""
+        """When the condition began to hold, or None if it does not hold now."""
         return self._holding_us[0] if self._holding_us else None
 
     def held_ms(self, until_us: int) -> int:
-        """How long the condition had held at a time."""
+        """Return how long the condition had held at the time `until_us`."""
         return 0 if self.since_us is None else max(0, until_us - self.since_us) // 1_000
 
     def add(self, reading: Reading) -> bool:
-        """Add a reading, and return whether it is the latest. An earlier one can only move `since_us`."""
+        """Add a reading, and return whether it is the latest so far. An older reading can only change `since_us`."""
         is_latest = self.latest is None or reading > self.latest
         if is_latest:
             self.latest = reading
@@ -72,13 +78,14 @@ class Timeline:
             self._holding_us = [] if is_latest else [t for t in self._holding_us if t >= reading.time_us]
         elif is_latest or reading.time_us > self.cleared_us:
             insort(self._holding_us, reading.time_us)
-            # Thinning the times limits memory. After a late break, the wait may then begin somewhat too late.
+            # Drop every other timestamp to limit memory. As a result, `since_us` may be somewhat too late after an
+            # out-of-order reading that does not meet the condition.
             if len(self._holding_us) > KEPT_TIMES:
                 del self._holding_us[1:-1:2]
         return is_latest
 
     def follow_clock(self, time_us: int, now_us: int) -> None:
-        """Move all times back if the clock was set back. Otherwise current readings would count as late."""
+        """Shift the recorded times back if the clock was set back, so that new readings do not look outdated."""
         if self.latest is None or self.latest.time_us <= max(time_us, now_us + PROMPT_US):
             return
         if abs(now_us - time_us) <= APART_US:

@@ -9,7 +9,7 @@ from shoal.alarms.state import Notice
 
 
 class Firing(msgspec.Struct, frozen=True):
-    """A stream, node or subscription for which an alarm fires, since when (RFC 3339), and what made it fire."""
+    """A stream, node or subscription for which an alarm fires, with the start time (RFC 3339) and the cause."""
 
     subject: str
     since: str
@@ -17,7 +17,10 @@ class Firing(msgspec.Struct, frozen=True):
 
 
 class More(msgspec.Struct, frozen=True):
-    """How many subjects fire beyond those that are listed. `message` reads `and 3 more: ...`, and names the latest."""
+    """A summary of the firing subjects that exceed the limit and are not listed individually.
+
+    `message` has the form `and 3 more: ...`, and names the most recent subjects.
+    """
 
     count: int
     message: str
@@ -26,9 +29,10 @@ class More(msgspec.Struct, frozen=True):
 class Alarm(msgspec.Struct, frozen=True):
     """An alarm. Secrets in `notify` are shown as `***`. `delivery_error` says why targets cannot be notified.
 
-    `warning` says why the alarm may fail to fire, for example because it has seen no value. In a list, a condition
-    with `equals`, or a silent one with `types`, is in `full_condition`, and `condition` lacks that field, which older
-    clients would refuse.
+    `warning` says why the alarm may fail to fire, for example because it has seen no value.
+
+    Older clients refuse `equals` in a value condition and `types` in a silent condition. In a list of alarms,
+    `condition` therefore omits these fields, and `full_condition` then contains the complete condition.
     """
 
     name: str
@@ -50,7 +54,7 @@ class AlarmList(msgspec.Struct, frozen=True):
 
 
 class TargetResult(msgspec.Struct, frozen=True):
-    """A target with its secrets hidden, and why it did not receive the notification; null if it did."""
+    """The result for one target. `target` is its URL with secrets hidden, and `error` is null on success."""
 
     target: str
     error: str | None
@@ -63,7 +67,7 @@ class AlarmTest(msgspec.Struct, frozen=True):
 
 
 class Notification(Notice, frozen=True):
-    """What a target receives. `text` is a summary in one line."""
+    """The notification that is sent to a target. `text` is a one-line summary."""
 
     store: str
     alarm: str

@@ -1,4 +1,4 @@
 """Small building blocks that every other package may use, such as clocks, ids and addresses.
 
-They import only each other, `shoal.errors` and `shoal.types`.
+These modules import only each other, `shoal.errors` and `shoal.types`.
 """

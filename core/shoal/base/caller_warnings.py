@@ -1,4 +1,4 @@
-"""Issues warnings at the line of the program that called shoal, even if the call runs on another thread."""
+"""Attributes warnings to the application's line that called shoal, even if the call runs on another thread."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from contextvars import ContextVar
 from typing import Final
 
 deferred: Final[ContextVar[list[Warning] | None]] = ContextVar("deferred_warnings", default=None)
-"""Set while a coroutine runs for a caller on another thread. That thread issues the warnings that are put here."""
+"""Collects warnings while a coroutine runs on behalf of another thread. The calling thread issues them later."""
 
 
 def warn_caller(warning: Warning) -> None:
-    """Issue a warning for the innermost frame outside this package."""
+    """Issue a warning, and attribute it to the innermost stack frame outside shoal."""
     if (waiting := deferred.get()) is not None:
         waiting.append(warning)
         return

@@ -1,4 +1,4 @@
-"""Clocks: monotonic time for deadlines, the wall clock with its quality for event times."""
+"""Clocks: monotonic time for deadlines, and wall-clock time with a quality rating for event timestamps."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ BUILD_EPOCH_US: Final = 1_793_491_200_000_000
 """2026-11-01, around the time of this release. A clock that reads earlier is wrong."""
 
 UNSYNCHRONISED_US: Final = 16_000_000
-"""The maximum error reported for an unsynchronised clock: at boot, and again nine hours after NTP was lost."""
+"""The maximum error that the kernel reports for an unsynchronised clock.
+
+The kernel reports this value at boot, and reaches it again nine hours after losing NTP.
+"""
 
 
 class WallReading(NamedTuple):
@@ -27,20 +30,23 @@ class Clock(Protocol):
     """The source of time, passed to everything that waits or creates timestamps."""
 
     def monotonic_ms(self) -> int:
-        """Milliseconds that never decrease. Only differences are meaningful."""
+        """Return a time in milliseconds that never decreases. Only differences are meaningful."""
 
     def wall(self) -> WallReading:
         """The wall clock time and its quality."""
 
     def epoch_ms(self) -> int:
-        """The unchecked wall clock in milliseconds since 1970. It is meant for ids, whose order is not guaranteed."""
+        """Return the wall-clock time in milliseconds since 1970, without checking its quality.
+
+        This is meant for generating ids, which need not be in time order.
+        """
 
 
 class SystemClock:
     """The machine's clocks.
 
-    The quality is `ntp` while the kernel reports a synchronised clock, otherwise `rtc` if the machine has a
-    hardware clock that runs without power, and otherwise `unknown`. It is queried at most once a second.
+    The wall clock's quality is `ntp` while the kernel reports a synchronised clock. Otherwise it is `rtc` if the
+    machine has a battery-backed hardware clock, and `unknown` if not. The kernel is queried at most once a second.
     """
 
     def __init__(self) -> None:
@@ -49,7 +55,7 @@ class SystemClock:
         self._quality_until_ms = -1
 
     def monotonic_ms(self) -> int:
-        """Milliseconds since boot, including suspension, so that a long sleep does not look like a clock jump."""
+        """Return the milliseconds since boot. Time in suspend counts, so that it does not look like a clock jump."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
     def epoch_ms(self) -> int:
@@ -57,7 +63,7 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     def wall(self) -> WallReading:
-        """Microseconds of CLOCK_REALTIME with their quality."""
+        """Return CLOCK_REALTIME in microseconds, together with the clock's quality."""
         now_ms = self.monotonic_ms()
         if now_ms >= self._quality_until_ms:
             self._quality = "ntp" if kernel_synchronised() else "rtc" if self._has_rtc else "unknown"
@@ -86,9 +92,9 @@ class _Timex(ctypes.Structure):
 
 
 def kernel_synchronised() -> bool:
-    """Whether the kernel's clock is synchronised. False if the system call is missing or forbidden.
+    """Return whether the kernel's clock is synchronised, or False if adjtimex(2) is missing or forbidden.
 
-    The test uses the maximum error, because chrony leaves STA_UNSYNC set unless `rtcsync` is configured.
+    The check uses the `maxerror` field, because chrony leaves STA_UNSYNC set unless `rtcsync` is configured.
     """
     call = getattr(ctypes.CDLL(None), "adjtimex", None)
     if call is None:

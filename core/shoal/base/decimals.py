@@ -1,4 +1,4 @@
-"""Exact numbers. A number is a float if that preserves its digits, and otherwise an int or a Decimal."""
+"""Decodes and adds numbers without rounding, using int or Decimal where a float would lose digits."""
 
 from __future__ import annotations
 
@@ -13,11 +13,14 @@ from shoal.errors import InvalidRequest
 from shoal.types import JSON, decode_payload
 
 SUM_DIGITS: Final = 700
-"""Enough for the sum of any two floats. Without a limit, 1 + 1e-999999999 would need a billion digits."""
+"""The maximum number of digits in an exact sum, which is enough for the sum of any two floats.
+
+Without a limit, 1 + 1e-999999999 would need a billion digits.
+"""
 
 _SUMS: Final = Context(SUM_DIGITS, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[Inexact, InvalidOperation])
 _perhaps_rounded = re.compile(rb"[0-9][0-9.]{15}|[eE]-").search
-"""Finds what may be a number that a double cannot hold exactly: it has more than 15 digits, or is tiny."""
+"""Searches JSON for a number that a double might round: one with over 15 digits or a negative exponent."""
 
 
 def exact_value(raw: bytes, content_type: str | None) -> Any:
@@ -28,7 +31,7 @@ def exact_value(raw: bytes, content_type: str | None) -> Any:
 
 
 def read_number(text: str) -> float | Decimal:
-    """A number from JSON as a double if that is exact, otherwise as a Decimal with all its digits."""
+    """Parse a JSON number as a float if that loses no digits, and otherwise as a Decimal."""
     try:
         return as_double(Decimal(text))
     except InvalidOperation:  # the exponent has more digits than a Decimal holds
@@ -36,7 +39,7 @@ def read_number(text: str) -> float | Decimal:
 
 
 def as_double(written: Decimal) -> float | Decimal:
-    """The double if it is exact, otherwise the number itself."""
+    """Convert `written` to a float if that loses no digits. Otherwise return it unchanged."""
     number = float(written)
     return number if Decimal(repr(number)) == written else written
 
@@ -45,12 +48,12 @@ _decode_exactly = msgspec.json.Decoder(float_hook=read_number).decode
 
 
 def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> int | float | Decimal:
-    """Add two values of `field` as they are written, so that 0.1 and 0.2 give 0.3. Raises InvalidRequest."""
+    """Add two values of `field` in decimal arithmetic, so that 0.1 + 0.2 is 0.3. Raises InvalidRequest."""
     if isinstance(left, int) and isinstance(right, int):
         return left + right
     try:
         total = _SUMS.add(_written(left), _written(right))
-        # Beyond the range of floats, readers of JSON accept only integers.
+        # JSON parsers accept a number beyond the range of floats only if it is an integer.
         return as_double(total) if isfinite(total) else int(_SUMS.to_integral_exact(total))
     except Inexact:
         raise InvalidRequest(

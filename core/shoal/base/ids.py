@@ -1,7 +1,7 @@
 """Event ids, which are generated as UUIDv7. Any UUID in canonical form is stored as 16 bytes.
 
-The ids of one generator always increase, so that index pages of a B-tree are filled one after the other
-(0.7 kB per event against 2.6 kB with random ids).
+The ids of one generator always increase, so the pages of a B-tree index fill sequentially. That costs 0.7 kB per event,
+compared with 2.6 kB for random ids.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class EventIds:
         tails = self._tails
         while len(tails) < count:
             tails += [tail & _TAIL_BITS | _VARIANT for tail in _WORDS.unpack(self._entropy(_WORDS.size))]
-        if count == 1:  # the common case avoids the cost of a loop
+        if count == 1:  # fast path for the common case
             return [_HEAD_AND_TAIL(tick >> _COUNTER_BITS << 16 | _VERSION | tick & _COUNTER, tails.pop())]
         return [
             _HEAD_AND_TAIL(each >> _COUNTER_BITS << 16 | _VERSION | each & _COUNTER, tails.pop())
@@ -61,14 +61,14 @@ class EventIds:
 
 
 def pack(text: str) -> bytes | str:
-    """The stored form of an event id: 16 bytes for a canonical lower-case UUID, and otherwise the text."""
+    """Convert an event id to its stored form: 16 bytes for a canonical lower-case UUID, or else the text itself."""
     if len(text) == 36 and _CANONICAL(text):
         return bytes.fromhex(text.replace("-", ""))
     return text
 
 
 def unpack(stored: bytes | str) -> str:
-    """Inverse of `pack`."""
+    """Convert a stored event id back to text. This is the inverse of `pack`."""
     if isinstance(stored, str):
         return stored
     digits = stored.hex()

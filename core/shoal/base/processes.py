@@ -1,6 +1,7 @@
-"""Fork safety. A child inherits its parent's objects and open files, but not the threads that serve them.
+"""Fork safety. A child inherits its parent's objects and open files, but not the parent's other threads.
 
-Objects that must not be used in a child are notified there before anything else runs.
+Objects that a child must not use register with `own`. After a fork, they are notified in the child before any other
+code runs.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def own(thing: Owned) -> None:
 
 
 def not_ours(what: str) -> OtherProcess:
-    """The error to raise when a child uses an object of its parent."""
+    """Return the error to raise when a forked child uses an object that belongs to its parent."""
     return OtherProcess(
         f"{what} was opened before this process was forked, and belongs to its parent: open or connect a store here, "
         "after the fork"

@@ -1,8 +1,8 @@
-"""The building blocks of aggregation: an item's fields, the tags on their values, and addition.
+"""The building blocks of aggregation: reading an item's fields, decoding tagged values, and adding numbers.
 
-A tag says how a field of an event changes the field of the state it is folded into. In JSON and CBOR
-tags travel as `{"$sum": n}` and `{"$overwrite": value}`. `model.aggregates` and `accel.aggregate` share
-this module, because they may not import each other.
+When events are folded into a state, a tag says how an event's field changes the same field of the state. In JSON and
+CBOR, tags are encoded as `{"$sum": n}` and `{"$overwrite": value}`. `model.aggregates` and `accel.aggregate` share this
+module, because they may not import each other.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from shoal.types import Event
 
 
 class Sum(msgspec.Struct, frozen=True):
-    """Adds `value` to the field. A value that is not a number replaces the field instead."""
+    """A tag that adds `value` to the state's field. If `value` is not a number, it replaces the field instead."""
 
     value: Any = msgspec.field(name="$sum")
 
 
 class Overwrite(msgspec.Struct, frozen=True):
-    """Replaces the field by `value`, whatever was there."""
+    """A tag that replaces the state's field with `value`."""
 
     value: Any = msgspec.field(name="$overwrite")
 
@@ -44,10 +44,11 @@ def read_tag(value: Any) -> Any:
 
 
 def fields_of(item: Any, *, exact: bool = False) -> Mapping[str, Any] | None:
-    """The fields of an item: an event's `data`, a mapping's `data` if that is a mapping, or else the mapping itself.
+    """Return the mapping of fields to aggregate for an event or a mapping.
 
-    Returns None for anything else, such as an event whose data is not a mapping. With `exact`, an event's numbers keep
-    all their digits.
+    For an event, this is its `data`. For a mapping, it is the nested mapping under the key "data" if there is one, and
+    otherwise the mapping itself. Returns None for anything else, such as an event whose data is not a mapping. With
+    `exact`, an event's numbers keep all their digits.
     """
     if isinstance(item, Mapping):
         inner = item.get("data")
@@ -60,14 +61,14 @@ def fields_of(item: Any, *, exact: bool = False) -> Mapping[str, Any] | None:
 
 
 def is_number(value: Any) -> bool:
-    """Whether the value can be added up; true, false, NaN and infinities cannot."""
+    """Return whether `value` is a finite number. Booleans do not count as numbers."""
     if isinstance(value, (float, Decimal)):
         return isfinite(value)
     return isinstance(value, int) and not isinstance(value, bool)
 
 
 def add(left: float | Decimal, right: float | Decimal) -> int | float:
-    """Add two numbers, treating decimals as doubles. On overflow the sum is an integer, so that it is valid JSON."""
+    """Add two numbers, converting each Decimal to a float. On overflow, return an int, which is valid in JSON."""
     left, right = (float(number) if isinstance(number, Decimal) else number for number in (left, right))
     try:
         finite = isfinite(left + right)

@@ -1,4 +1,4 @@
-"""Makes users' text safe to show in a log or on a terminal, without dropping any of it."""
+"""Escapes user-supplied text, so that it is safe to show in full in a log or on a terminal."""
 
 from __future__ import annotations
 
@@ -6,9 +6,9 @@ import re
 from typing import Final
 
 _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Control characters, the Unicode line breaks, the overrides of text direction, and what UTF-8 cannot encode."""
+"""Matches control characters, Unicode line breaks, text direction overrides and surrogates."""
 _UNSAFE_IN_JSON: Final = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|\xe2\x81[\xa6-\xa9]")
-"""The UTF-8 encodings of those unsafe characters that JSON allows in a string."""
+"""Matches the UTF-8 encoding of each `_UNSAFE` character that JSON allows unescaped in a string."""
 
 
 def escape_controls(text: str) -> str:
@@ -22,7 +22,8 @@ def escape_lines(text: str) -> str:
 
 
 def escape_json_controls(document: bytes) -> bytes:
-    """The same JSON value on one line, without characters that a terminal would interpret."""
-    # Stored JSON is included as it was written. A line end in it can only be white space between two tokens.
+    """Return equivalent JSON on one line, with the characters that a terminal would interpret escaped."""
+    # Stored JSON keeps its original formatting. A raw line break can only occur between tokens, so it is safe to
+    # delete.
     document = document.translate(None, b"\r\n")
     return _UNSAFE_IN_JSON.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), document)

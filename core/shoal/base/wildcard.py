@@ -10,7 +10,10 @@ from collections.abc import Callable
 
 
 def compile_wildcard(pattern: str) -> Callable[[str], bool]:
-    """Compile a predicate for whole texts. A match takes at most len(pattern) * len(text) steps."""
+    """Return a function that tests whether a whole text matches `pattern`.
+
+    A test takes at most len(pattern) * len(text) steps.
+    """
     stars = pattern.count("*")
     if "?" not in pattern:
         if stars == 0:
@@ -23,11 +26,11 @@ def compile_wildcard(pattern: str) -> Callable[[str], bool]:
 
 
 def wildcard_to_regex(pattern: str) -> str:
-    """A regular expression equal to `pattern`, for `re.fullmatch` with `re.DOTALL`.
+    """Translate `pattern` into a regular expression, for use with `re.fullmatch` and `re.DOTALL`.
 
     Each literal between two stars is matched at its first occurrence, in an atomic group. A later occurrence can never
-    succeed where the first fails, so no backtracking is needed. The literal after the last
-    star is matched only at the end of the text.
+    succeed where the first fails, so no backtracking is needed. The literal after the last star is matched only at the
+    end of the text.
     """
     first, *runs = re.split(r"\*+", pattern)
     if not runs:
@@ -39,21 +42,25 @@ def wildcard_to_regex(pattern: str) -> str:
 
 
 def overlap(one: str, other: str, never_first: str = "") -> bool:
-    """Whether some text matches both patterns. Neither the patterns nor the text begin with `never_first`."""
+    """Return whether some text matches both patterns.
+
+    Texts that begin with the character `never_first` are not considered. The patterns must not begin with it either.
+    """
     if "*" in one and "*" in other:
-        # The stars of each pattern absorb whatever the other one needs between its two ends.
+        # Only the prefixes and suffixes can conflict, because a star can match the middle of the other pattern.
         ones, others = one.split("*"), other.split("*")
         ends = (*zip(ones[0], others[0], strict=False), *zip(ones[-1][::-1], others[-1][::-1], strict=False))
         return all(a == b or "?" in (a, b) for a, b in ends)
     fixed, pattern = (other, one) if "*" in one else (one, other)
-    # Bit i of `places[c]` is set if the text can have c at index i, and bit i of `reached` if i characters can match.
+    # `fixed` has no star, so it determines the text's length. Bit i of `places[c]` is set if `fixed[i]` is c. Bit i of
+    # `reached` is set if the part of `pattern` read so far can match the first i characters of the text.
     places = dict.fromkeys((*fixed, "?"), 0)
     for index, character in enumerate(fixed):
         places[character] |= 1 << index
     reached = 1
     for character in pattern:
         if character == "*":
-            reached = -(reached & -reached)  # every bit from the lowest one upwards
+            reached = -(reached & -reached)  # set all bits from the lowest set bit upwards
         elif character == "?":
             reached <<= 1
         else:

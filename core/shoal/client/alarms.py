@@ -16,7 +16,7 @@ from shoal.errors import InvalidRequest
 
 
 class RemoteAlarms:
-    """The routes below `/alarms`. All calls raise ShoalError."""
+    """A client for the `/alarms` routes. Every method may raise ShoalError."""
 
     def __init__(self, transport: HttpTransport) -> None:
         self._transport = transport
@@ -32,7 +32,7 @@ class RemoteAlarms:
             raise
 
     async def list(self) -> AlarmList:
-        """All alarms, and what they fire for."""
+        """Return all alarms, each with the subjects for which it is firing."""
         found = wire.decode((await self._transport.call(Request("GET", "/alarms"))).body, AlarmList)
         return AlarmList(
             [

@@ -10,7 +10,7 @@ from shoal.system.text_files import read_text
 
 
 def urls_of(environ: Mapping[str, str]) -> tuple[str, ...]:
-    """The addresses in SHOAL_URL. Raises ConfigError if there are none."""
+    """Return the URLs in SHOAL_URL. Raises ConfigError if there are none."""
     urls = tuple(environ.get("SHOAL_URL", "").split())
     if not urls:
         raise ConfigError("urls", "give at least one, such as http://127.0.0.1:4589, or set SHOAL_URL")
@@ -21,13 +21,13 @@ def urls_of(environ: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def token_of(environ: Mapping[str, str]) -> str | None:
-    """SHOAL_TOKEN, or else the content of SHOAL_TOKEN_FILE. Raises ConfigError."""
+    """Return SHOAL_TOKEN, or else the content of the file named by SHOAL_TOKEN_FILE. Raises ConfigError."""
     token, file = environ.get("SHOAL_TOKEN"), environ.get("SHOAL_TOKEN_FILE")
     return token or (token_in(Path(file), "SHOAL_TOKEN_FILE") if file else None)
 
 
 def token_in(file: Path, setting: str) -> str:
-    """Read a token from the file that `setting` names. Raises ConfigError."""
+    """Read a token from `file`. Raises ConfigError, which names `setting` as the source of the path."""
     try:
         return read_text(file.read_bytes()).strip()
     except (OSError, ValueError) as error:

@@ -1,4 +1,4 @@
-"""Sends one HTTP request to one node and returns the response. Retries are made in `transport`."""
+"""Sends one HTTP request to one node and returns the response. The `transport` module handles retries."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ EVENT_STREAM = "text/event-stream"
 HISTORY = "Shoal-History"
 _LARGE_BYTES = 2**20
 _OTHER_HOST = frozenset({62, 64})
-"""OpenSSL's error codes for a certificate that does not contain the host name, or the IP address."""
+"""OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
 
 
 class Outgoing(NamedTuple):
     """A request to a node. `path` is already percent-encoded.
 
-    `history` is the id of the history that the request's positions belong to. It is "" if there are no positions or
-    the id is not known.
+    Event positions are valid only within one history of a store, and `history` is the id of that history. It is "" if
+    the request contains no positions or the id is unknown.
     """
 
     method: str
@@ -51,7 +51,7 @@ class Outgoing(NamedTuple):
 
 
 class Sending:
-    """Records whether a request got a connection. Without one, the node cannot have received the request."""
+    """Records whether a request obtained a connection. If not, the node cannot have received the request."""
 
     __slots__ = ("connected",)
 
@@ -87,7 +87,7 @@ class HttpExchange:
         """Close the inherited sockets in a forked child. See shoal.base.processes.
 
         Otherwise the child would keep the connections open after the parent exits, and the node would assume that the
-        parent's consumer is still running. An exchange that has sent nothing yet can be used by both processes.
+        parent's consumer is still running. If no request was sent before the fork, both processes can use this object.
         """
         if self._session is not None:
             self.is_inherited = True
@@ -108,9 +108,10 @@ class HttpExchange:
     async def send(
         self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending | None = None
     ) -> Reply:
-        """Returns the node's response. Raises the error in the response, Timeout after `timeout_ms`, or Unreachable.
+        """Send a request to the node at `url`, and return the response.
 
-        `sending` is kept up to date, so that a caller that cancels the request knows whether it may have arrived.
+        Raises the error that the node returns, Timeout after `timeout_ms`, or Unreachable. `sending` records whether a
+        connection was obtained, so that a caller that cancels the request knows whether the request may have arrived.
         """
         import aiohttp
 
@@ -153,7 +154,7 @@ class HttpExchange:
     async def listen(
         self, url: str, outgoing: Outgoing, last_id: str, connect_ms: int, silence_ms: int
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Open an event stream. Raises the same errors as `stream`."""
+        """Open a stream of server-sent events. Raises the same errors as the method `stream`."""
         headers = _history_header(outgoing.history) | {"Accept": EVENT_STREAM, "Last-Event-ID": last_id}
         async with self.stream(url, outgoing, headers, connect_ms, silence_ms) as response:
             yield response
@@ -201,7 +202,8 @@ class HttpExchange:
             import aiohttp
 
             self._session = aiohttp.ClientSession(
-                # Tails and idle consumers hold their connections indefinitely, so a limit could block other requests.
+                # No connection limit: tails and idle consumers hold connections indefinitely, and could use them all
+                # up.
                 connector=aiohttp.TCPConnector(limit=0, socket_factory=self._make_socket),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=2**18,
@@ -211,7 +213,7 @@ class HttpExchange:
 
 
 def _connection_trace() -> aiohttp.TraceConfig:
-    """An aiohttp trace that updates the `Sending` of each request when it gets a connection."""
+    """Return an aiohttp trace config that sets `Sending.connected` when a request obtains a connection."""
     import aiohttp
 
     async def note(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
@@ -224,7 +226,7 @@ def _connection_trace() -> aiohttp.TraceConfig:
 
 
 def _outcome(sending: Sending) -> Outcome:
-    """The outcome of a request that got no response."""
+    """Return whether a request that received no response may have been applied, as an `Outcome`."""
     return "unknown" if sending.connected else "not-applied"
 
 
@@ -235,7 +237,7 @@ def _history_header(history: str) -> dict[str, str]:
 async def _send_once(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Prevent aiohttp from retrying after a lost connection, which it does permanentlyy method except POST."""
+    """Stop aiohttp from retrying after a lost connection, as it otherwise does for every method except POST."""
     import aiohttp
 
     try:
@@ -254,7 +256,7 @@ def _url(base: str, path: str) -> URL:
 
 
 def _payload(body: bytes | None) -> bytes | BytesIO | None:
-    """The body for aiohttp. A large one is sent in parts, so that it does not block the event loop."""
+    """Wrap a large body in a stream, so that aiohttp sends it in chunks and does not block the event loop."""
     return BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body
 
 
@@ -280,7 +282,7 @@ def _unreachable(url: str, error: Exception, sending: Sending) -> Unreachable:
 
 
 def _refused_certificate(url: str, error: Exception) -> Unreachable:
-    """The error for a certificate that is not accepted, with advice."""
+    """Return the error for a server certificate that failed verification, including advice for the user."""
     why = str(getattr(error, "verify_message", "")) or str(error)
     if getattr(error, "verify_code", 0) in _OTHER_HOST:
         advice = (
@@ -294,12 +296,12 @@ def _refused_certificate(url: str, error: Exception) -> Unreachable:
 
 
 def trusting(ca_file: Path) -> ssl.SSLContext:
-    """A TLS context that accepts only certificates of the authorities in `ca_file`. Blocks. Raises ConfigError."""
+    """Return a TLS context that trusts only the CAs in `ca_file`. Blocks. Raises ConfigError."""
     import ssl
 
     try:
         text = read_text(ca_file.read_bytes())  # text between the certificates may be in any encoding
-        if "-----BEGIN" not in text:  # without certificates, Python would use those of the system
+        if "-----BEGIN" not in text:  # given no certificates, Python would trust the system's CAs
             raise ValueError("it has no line that begins with -----BEGIN")
         return ssl.create_default_context(cadata=text.encode("ascii", "replace").decode())
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError

@@ -1,4 +1,4 @@
-"""Closes the event streams of a node that has stopped responding, because they would otherwise hang."""
+"""Closes the event streams from a node that has stopped responding, so that their readers do not hang."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ class _Watched(NamedTuple):
 
 
 class LivenessCheck:
-    """Probes a node with `probe` when none of its streams has received data for `every_ms`.
+    """Probes a node whose event streams have all been silent for `every_ms`, and closes them if the probe fails.
 
-    One check serves all streams of a node.
+    All streams from the same node share one probe.
     """
 
     def __init__(self, probe: Callable[[Endpoint], Awaitable[bool]], every_ms: int) -> None:
@@ -31,7 +31,7 @@ class LivenessCheck:
 
     @asynccontextmanager
     async def over(self, node: Endpoint, stream: aiohttp.ClientResponse) -> AsyncIterator[None]:
-        """Watch a stream of `node` inside the `with` block."""
+        """Monitor `stream`, which comes from `node`, for the duration of the `with` block."""
         watched = self._nodes.get(node)
         if watched is None:
             streams: set[aiohttp.ClientResponse] = set()

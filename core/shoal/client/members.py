@@ -15,7 +15,7 @@ from shoal.errors import NotFound, ShoalError
 REFRESH_MS = 30_000
 """The interval between two requests for the member list."""
 MIN_REFRESH_MS = 1_000
-"""The shortest time between two such requests, even if nodes fail."""
+"""The minimum time between two requests for the member list, even when node failures trigger early requests."""
 
 
 class _Member(msgspec.Struct):
@@ -37,7 +37,7 @@ class _Cluster(msgspec.Struct):
 class MemberDiscovery:
     """Keeps `nodes` up to date with the members of the cluster.
 
-    Any call may start a background request for the member list. An idle client sends nothing.
+    The member list is refreshed in the background, and only when the client makes a call. An idle client sends nothing.
     """
 
     def __init__(
@@ -57,12 +57,12 @@ class MemberDiscovery:
         self._closed = False
 
     def refresh_soon(self) -> None:
-        """Request the members again soon, because a node failed."""
+        """Refresh the member list as soon as `MIN_REFRESH_MS` allows. Called when a node has failed."""
         self._due_ms = min(self._due_ms, self._allowed_ms)
         self.refresh_if_due()
 
     def refresh_if_due(self) -> None:
-        """Request the members if the last response is too old and no request is in progress."""
+        """Request the member list in the background if a refresh is due and none is in flight."""
         now_ms = self._now_ms()
         if (
             self._closed
@@ -74,12 +74,12 @@ class MemberDiscovery:
         self._refreshing = asyncio.create_task(self._refresh(), name="members")
 
     async def wait_for_refresh(self) -> None:
-        """Wait for the request in progress, if there is one."""
+        """Wait for the member list request that is in flight, if any."""
         if self._refreshing is not None:
             await asyncio.wait([self._refreshing])
 
     async def close(self) -> None:
-        """Cancel the request in progress, and send no more."""
+        """Cancel the member list request that is in flight, and stop refreshing."""
         self._closed = True
         if self._refreshing is not None:
             self._refreshing.cancel()
@@ -100,13 +100,16 @@ class MemberDiscovery:
                 continue
 
     def _take(self, node: Endpoint, body: bytes) -> bool:
-        """Apply a member list. Returns False if the node has left the cluster, because its list may be stale."""
+        """Apply the member list that `node` returned, and return True.
+
+        If `node` has left the cluster, its list may be stale, so ignore the list and return False.
+        """
         cluster = msgspec.json.decode(body, type=_Cluster)
         self._nodes.responded(node)
         node.node_id = cluster.node_id or node.node_id
         if cluster.removed or all(member.id != node.node_id for member in cluster.members):
             return False
-        # A witness has no events to read, and nodes that are down are added when they are back.
+        # Skip witnesses, which store no events, and members that are down. A later refresh adds those that recover.
         urls = {member.id: member.url.rstrip("/") for member in cluster.members if _serves(member)}
         usable = {
             node_id: url
@@ -126,7 +129,7 @@ def _serves(member: _Member) -> bool:
 
 
 def is_node_url(url: str) -> bool:
-    """Whether `url` can be the URL of a node."""
+    """Return whether `url` is a well-formed node URL: HTTP or HTTPS, without credentials, query or fragment."""
     try:
         parts = urlsplit(url)
         good = parts.scheme in {"http", "https"} and parts.hostname and parts.port != 0
@@ -136,10 +139,10 @@ def is_node_url(url: str) -> bool:
 
 
 def is_usable_url(url: str, reported_by: str) -> bool:
-    """Whether this client can use a member's `url`, which the node at `reported_by` has reported.
+    """Return whether this client can use `url`, a member's URL that the node at `reported_by` has reported.
 
-    A member that listens only on loopback has a URL with 127.0.0.1. The client can use that URL only if it also
-    reaches the reporting node on loopback.
+    A member that listens only on loopback has a URL with 127.0.0.1. The client can use that URL only if it also reaches
+    the reporting node on loopback.
     """
     if not is_node_url(url):
         return False

@@ -8,7 +8,7 @@ from shoal.base.backoff import backoff
 
 
 class Endpoint:
-    """The URL of a node, its node id if known, and until when it is avoided after a failure.
+    """A node as the client sees it: its URL, its node id if known, and its backoff state after failures.
 
     `given` is true for a URL that was passed to `connect`, and false for a URL that was discovered.
     """
@@ -24,7 +24,7 @@ class Endpoint:
 
 
 class NodePool:
-    """The nodes of one store: those that were passed to `connect`, and the current members of their cluster.
+    """The nodes that a client can use: those passed to `connect`, and the current members of their cluster.
 
     After a failure, a node is avoided for `backoff_ms`. The time doubles with each failure, up to `max_backoff_ms`.
     """
@@ -47,10 +47,11 @@ class NodePool:
         *,
         leader_first: bool = False,
     ) -> Endpoint:
-        """Returns the leader if `leader_first` is set and the leader is available, or else the next available node.
+        """Choose the node for the next attempt, in round-robin order among the available nodes.
 
-        Nodes in `tried` are used only if all available nodes were tried, and nodes in `busy` only if there is no other.
-        If no node is available, the one that will be available first is used.
+        With `leader_first`, an available leader is preferred. A node in `tried` is chosen only if every available node
+        has been tried. A node in `busy` is chosen only if all nodes are busy. If no node is available, the node whose
+        backoff ends first is chosen.
         """
         rotated = self._nodes[self._turn :] + self._nodes[: self._turn]
         rotated = [node for node in rotated if node not in busy] or rotated
@@ -63,7 +64,7 @@ class NodePool:
         return choice
 
     def fresh(self, now_ms: int, tried: Collection[Endpoint]) -> bool:
-        """Whether a node that is not in `tried` is available, so that a retry needs no pause."""
+        """Return whether an untried node is available, in which case a retry needs no pause."""
         return any(node.avoid_until_ms <= now_ms and node not in tried for node in self._nodes)
 
     def by_availability(self, now_ms: int) -> list[Endpoint]:
@@ -71,7 +72,7 @@ class NodePool:
         return sorted(self._nodes, key=lambda node: max(node.avoid_until_ms, now_ms))
 
     def failed(self, node: Endpoint, now_ms: int) -> None:
-        """Avoid `node` for some time, which grows with each failure."""
+        """Record a failure of `node`, and avoid the node for a time that grows with each consecutive failure."""
         node.failures += 1
         self._avoid(node, now_ms + int(backoff(node.failures, self._backoff_ms, self._max_backoff_ms)))
 
@@ -90,7 +91,7 @@ class NodePool:
             self._leader_id = None
 
     def responded(self, node: Endpoint, node_id: str | None = None, role: str | None = None) -> None:
-        """Mark `node` as available after a response, and record its node id and role if the response has them."""
+        """Mark `node` as available after a response, and record the node id and role if the response included them."""
         node.failures = 0
         node.avoid_until_ms = 0
         if node_id is None:
@@ -102,9 +103,9 @@ class NodePool:
             self._leader_id = None
 
     def learn(self, members: Mapping[str, str], leader_id: str | None) -> None:
-        """Update the nodes from the members of the cluster (URLs by node id).
+        """Update the pool from `members`, which maps the node id of each cluster member to its URL.
 
-        A node that responds at a URL that was passed to `connect` is not added again under a second URL.
+        A node that is reachable at a URL passed to `connect` is not added again under a second URL.
         """
         known = {node.url: node for node in self._nodes}
         kept = [node for node in self._nodes if node.given]

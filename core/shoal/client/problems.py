@@ -28,12 +28,15 @@ _BY_STATUS: Mapping[int, type[ShoalError]] = {
     413: BodyTooLarge,
     429: TooBusy,
 }
-"""Errors for responses without a problem document, which come from a proxy or from the HTTP library."""
+"""The error class for each HTTP status, used when a response has no problem document.
+
+Such responses come from a proxy or from the server's HTTP library.
+"""
 _GATEWAY_STATUSES = frozenset({502, 503, 504})
 
 
 def error_of(status: int, body: bytes) -> ShoalError:
-    """The error for a response with this status and body. Never raises."""
+    """Return the error that an HTTP error response represents. Never raises."""
     problem = _problem(body)
     code = problem.get("code")
     if not isinstance(code, str):

@@ -58,7 +58,7 @@ class RemoteStore:
 
     @property
     def alarms(self) -> RemoteAlarms:
-        """The store's alarms. An embedded store has none, because only shoald evaluates alarms."""
+        """The store's alarms. Only a remote store has this property, because only shoald evaluates alarms."""
         from shoal.client.alarms import RemoteAlarms
 
         return RemoteAlarms(self._transport)
@@ -106,7 +106,7 @@ class RemoteStore:
         return wire.decode(reply.body, dict[str, Any])
 
     async def close(self) -> None:
-        """Close all connections. Tails end with ShuttingDown."""
+        """Close all connections. Any running `tail` iterator raises ShuttingDown."""
         await self._transport.close()
 
     async def __aenter__(self) -> Self:

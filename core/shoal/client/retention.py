@@ -53,7 +53,7 @@ class RemoteRetention(Retention):
     async def _plan(self, request: Request) -> RetentionPlan:
         body = (await self._transport.call(request)).body
         plan = wire.decode(body, RetentionPlan)
-        if wire.decode(body, _Conflicts).overrules is None:  # a node of an earlier release
+        if wire.decode(body, _Conflicts).overrules is None:  # earlier releases do not report conflicts
             return with_conflicts(plan, await self.list())
         return plan
 

@@ -1,4 +1,7 @@
-"""Decides whether and when a failed call is repeated: exponential backoff with jitter, by the kind of call."""
+"""Decides whether and when to retry a failed call.
+
+Whether a retry is safe depends on the call's `Effect`. The pauses use exponential backoff with jitter.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from shoal.errors import (
 )
 
 _ELECTION_PAUSES = 2
-"""The number of rounds in which the pause grows while there is no leader. It is small because elections are short."""
+"""While there is no leader, the retry pause stops growing after this many rounds, because elections are short."""
 
 
 class Effect(Enum):
@@ -29,19 +32,19 @@ class Effect(Enum):
     NONE = "none"
     """A read, which can always be repeated."""
     KEYED = "keyed"
-    """A write that is idempotent by its nature, or because it carries event ids or leases."""
+    """A write that is idempotent, either inherently or because the node deduplicates it by event ids or leases."""
     LEASED = "leased"
-    """A call that leases events. It can be repeated, because leases in a lost response expire."""
+    """A call that leases events. Retrying is safe, because the leases granted in a lost response expire."""
     ONCE = "once"
     """A write that must not be executed twice. It is repeated only if it was certainly not applied."""
 
 
 class RetryPolicy(msgspec.Struct, frozen=True):
-    """How often and how fast a failed call is repeated.
+    """How many times and how quickly a failed call is retried.
 
-    Each node is tried up to `attempts` times. Between two rounds there is a random pause of up to `base_ms`, which
-    doubles with each round and never exceeds `max_ms`. Attempts that fail because there is no leader do not count, so
-    that the client waits for an election until the call times out.
+    A round tries each node once, and there are up to `attempts` rounds. The pause between rounds is random. Its upper
+    bound starts at `base_ms` and doubles with each round, up to `max_ms`. Attempts that fail because there is no leader
+    do not count, so the client waits for an election until the call times out.
     """
 
     attempts: int = 5
@@ -53,7 +56,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
         return int(backoff(failures, self.base_ms, self.max_ms, jitter=1 - random()))
 
     def pause_after(self, error: ShoalError, failures: int, random: Callable[[], float]) -> int:
-        """The pause after a round that ended with `error`. It is at least as long as the error's `retry_after_ms`."""
+        """Return the pause after a round that ended with `error`, which is at least the error's `retry_after_ms`."""
         if awaits_election(error):
             failures = min(failures, _ELECTION_PAUSES)
         return max(self.pause_ms(failures, random), int(error.facts.get("retry_after_ms", 0)))
@@ -72,7 +75,7 @@ def may_repeat(error: ShoalError, effect: Effect) -> bool:
 
 
 def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> ShoalError:
-    """The error to raise when the call is not repeated any more. Its `outcome` takes all attempts into account.
+    """Return the error to raise when the client gives up on a call, with an `outcome` that covers all attempts.
 
     The error is OutcomeUnknown if any attempt may have been applied.
     """
@@ -87,10 +90,11 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
 
 
 def _decided(error: ShoalError) -> bool:
-    """Whether the error proves that no earlier attempt was applied or can still be applied.
+    """Return whether `error` proves that no earlier attempt was applied or can still be applied.
 
-    This is the case if the stream is past the expected version. An expected version of -1 or -4, or one that is not
-    reached yet, may still match later. A condition may also hold later, once the events that violate it are deleted.
+    A version conflict proves this only if the stream is already past the expected version. NO_STREAM, STREAM_EXISTS or
+    a version that the stream has not reached may still match later. A failed append condition proves nothing, because
+    the events that violate it may be deleted later.
     """
     if isinstance(error, WrongExpectedVersion):
         return 0 <= error.expected < error.actual

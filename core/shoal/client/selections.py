@@ -1,4 +1,4 @@
-"""Converts streams, filters and times to paths, query parameters and queries."""
+"""Converts stream ids, event filters and time ranges into URL paths, query parameters and `Query` objects."""
 
 from __future__ import annotations
 
@@ -22,28 +22,34 @@ BOUNDLESS = Limits(
     query_items=2**31,
     writes_per_append=2**31,
 )
-"""Limits for checks in the client, which does not know the node's limits and refuses only what cannot be sent."""
+"""Very generous limits for client-side validation.
+
+The client does not know the node's limits, so it rejects only what it could not send at all.
+"""
 
 
 def stream_path(stream_id: str) -> str:
-    """The path of a stream, whose id must be valid."""
+    """Return the URL path of a stream. `stream_id` must already be validated."""
     return f"/streams/{quote(stream_id, safe='')}"
 
 
 def whole(value: Any, pointer: str) -> int:
-    """Check that a value is an int; the node checks its range. Raises InvalidRequest."""
+    """Return `value` if it is an int, and otherwise raise InvalidRequest. The range is left to the node to check."""
     if not isinstance(value, int) or isinstance(value, bool):
         raise InvalidRequest(f"{pointer} must be an int, not {type(value).__name__}", pointer=pointer)
     return int(value)
 
 
 def fits_parameters(selection: EventFilter) -> bool:
-    """Whether query parameters can express the filter. They cannot express a query, or a comma in a type or tag."""
+    """Return whether the filter can be sent as URL parameters.
+
+    It cannot if it contains a `Query`, or a type or tag with a comma.
+    """
     return selection.query is None and not any("," in text for text in (*selection.types, *selection.tags))
 
 
 def filter_params(selection: EventFilter) -> dict[str, str]:
-    """The query parameters for a filter for which `fits_parameters` is true."""
+    """Convert a filter to URL parameters. `fits_parameters` must be true for the filter."""
     params: dict[str, str] = {}
     if selection.types:
         params["types"] = ",".join(selection.types)
@@ -65,7 +71,7 @@ def time_params(since: Moment | None, until: Moment | None) -> dict[str, str]:
 
 
 def as_query(selection: EventFilter) -> Query:
-    """The query for a filter that query parameters cannot express. Raises InvalidRequest."""
+    """Convert a filter that does not fit into URL parameters to a `Query`. Raises InvalidRequest."""
     if selection.stream_pattern is not None or selection.system:
         raise InvalidRequest(
             "a query, or a type or tag with a comma, cannot be combined with stream_pattern or system over HTTP",

@@ -61,7 +61,7 @@ class RemoteSnapshots(Snapshots):
     async def _one_by_one(
         self, stream_id: str, versions: Sequence[int], consistency: Consistency | None
     ) -> builtins.list[Snapshot]:
-        """Read snapshots that are too large for one response, skipping any that are deleted meanwhile."""
+        """Load the snapshots one per request, for a list too large for one response. Skip those deleted meanwhile."""
         found = []
         for version in versions:
             with suppress(NotFound):
@@ -78,7 +78,7 @@ class RemoteSnapshots(Snapshots):
         try:
             await self.load(stream_id, consistency=consistency)
         except NotFound:
-            # `list` raises NotFound if the store itself is missing.
+            # Either the snapshot or the whole store is missing. `list` raises NotFound only in the second case.
             return bool(await self.list(stream_id, consistency=consistency))
         return True
 

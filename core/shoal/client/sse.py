@@ -9,7 +9,7 @@ _LINE_END = re.compile(rb"\r\n|\n|\r")
 
 
 class Message(NamedTuple):
-    """A message. `last_id` is the last id that was received, or "" if there was none."""
+    """One server-sent event. `last_id` is the most recent `id` field in the stream, or "" if there was none."""
 
     event: str
     data: bytes
@@ -26,12 +26,12 @@ class Parser:
         self._last_id = ""
 
     def feed(self, chunk: bytes) -> list[Message]:
-        """The messages that `chunk` completes."""
+        """Consume `chunk`, and return the messages that are now complete."""
         if b"\n" not in chunk and b"\r" not in chunk:
             self._rest.append(chunk)
             return []
         text = b"".join([*self._rest, chunk])
-        # A trailing CR may be half of CRLF: it waits for the next chunk.
+        # A trailing CR may be the first half of a CRLF, so hold it back until the next chunk.
         held = b"\r" if text.endswith(b"\r") else b""
         *lines, rest = _LINE_END.split(text[: len(text) - len(held)])
         self._rest = [rest + held] if rest or held else []

@@ -133,7 +133,7 @@ class RemoteStreams(Streams):
         params = {"hard": "true"} if hard else {}
         if expected_version != ANY_VERSION:
             params["expected_version"] = str(whole(expected_version, "expected_version"))
-        # Repeating a soft delete could remove events that others appended since. A hard delete is final.
+        # Retrying a soft delete could remove events appended in the meantime. Nothing can follow a hard delete.
         effect = Effect.KEYED if hard and expected_version == ANY_VERSION else Effect.ONCE
         await self._transport.call(Request("DELETE", stream_path(stream_id), effect, params))
 
@@ -250,7 +250,7 @@ class RemoteStreams(Streams):
             return await self._version_by_reading(stream_id, consistency)
 
     async def _version_by_reading(self, stream_id: str, consistency: Consistency | None) -> int:
-        """Get the version with GET, because a response to HEAD has no body that could explain an error."""
+        """Fetch the stream's version with GET after HEAD has failed, because a HEAD response has no error body."""
         try:
             page = await self.read_page(stream_id, None, 1, "backward", consistency=consistency)
         except (StreamNotFound, StreamTombstoned):
@@ -354,7 +354,7 @@ class RemoteStreams(Streams):
     # -- requests --------------------------------------------------------------------------------
 
     def _prepare(self, events: Sequence[NewEventLike], pointer: str) -> list[ProposedEvent]:
-        """Validate the events and assign missing ids here, so that a repeated request has the same ids."""
+        """Validate the events, and assign missing ids on the client so that a retry carries the same ids."""
         return prepare_all(events, BOUNDLESS, self._ids, pointer)
 
     async def _get(
@@ -433,14 +433,18 @@ def _deletion(reuse_ids: int | None, pointer: str) -> int | None:
 
 
 def _refers_to_position(condition: Condition | None) -> bool:
-    """Whether the condition refers to a position, which is valid in one history only. Position 0 is valid in all."""
+    """Return whether the condition names a position that is valid in only one history of the store.
+
+    Position 0 is valid in every history.
+    """
     return condition is not None and condition.after > 0
 
 
 def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write]) -> AppendedMany:
-    """The result, with the position of each stream's last event.
+    """Convert the response to an `AppendedMany`, filling in the position of each stream's last event.
 
-    The node sends these positions only with `skip_known`. Otherwise all events of an append have consecutive positions.
+    The node sends these positions only with `skip_known`. Otherwise they can be computed, because all events of an
+    append have consecutive positions.
     """
     position = response.position
     results: list[Appended] = []
@@ -454,7 +458,7 @@ def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write])
 def _removal_fields(
     before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool
 ) -> dict[str, Any]:
-    """The fields of a request to remove events. Raises InvalidRequest."""
+    """Return the body fields of a scavenge request. Raises InvalidRequest."""
     time = None if before is None else as_sent(parse_timestamp(before, "before"))
     return {
         "before_version": plain_version(before_version),
@@ -465,7 +469,7 @@ def _removal_fields(
 
 
 def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:
-    """The combined result of two requests for one stream."""
+    """Merge the results of two scavenge requests for the same stream."""
     if earlier is None:
         return later
     return msgspec.structs.replace(

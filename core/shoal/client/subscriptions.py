@@ -35,7 +35,10 @@ from shoal.types import (
 )
 
 PULL_SLICE_MS = 1_000
-"""How long one request of a pull waits if there are several nodes. A node that takes longer has probably failed."""
+"""The longest time that one request waits for events if there are several nodes.
+
+A node that takes longer to respond has probably failed. `pull` splits a longer wait into several requests.
+"""
 
 FIRST_KEEP_ALIVE_MS = 1_000
 KEEP_ALIVE_MS = 30_000
@@ -96,9 +99,9 @@ class RemoteSubscriptions(Subscriptions):
         )
 
     async def _keep_alive(self, name: str, consumer: str) -> None:
-        """Keep a request open while the consumer runs, so that the node notices at once when this process ends.
+        """Keep a long poll open while the consumer runs, so that the node notices at once when this process exits.
 
-        The first request is short. Its response shows whether this consumer has to wait for another, active consumer.
+        The first poll is short, to learn quickly whether another consumer is active and this consumer must wait.
         """
         logged, wait_ms = consumer, FIRST_KEEP_ALIVE_MS
         while True:
@@ -107,7 +110,7 @@ class RemoteSubscriptions(Subscriptions):
             try:
                 reply = await self._transport.call(request)
             except ShoalError as error:
-                # Either the node runs an earlier release, or the next pull will raise the error.
+                # Give up silently: either the node's release lacks this route, or the next pull raises the same error.
                 if not error.retryable:
                     return
                 await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
@@ -124,7 +127,10 @@ class RemoteSubscriptions(Subscriptions):
     async def _create_or_use(
         self, kind: Any, selector: Any, name: str, start_from: Beginning | int | None, options: dict[str, Any]
     ) -> Subscription:
-        """Like `create`. With a read-only token, use the subscription if it exists with the same definition."""
+        """Create the subscription, like `create`.
+
+        If the token is read-only, return the existing subscription instead, provided that its definition is the same.
+        """
         try:
             return await self.create(kind, selector, name, start_from=start_from, **options)
         except Forbidden as error:
@@ -162,7 +168,7 @@ class RemoteSubscriptions(Subscriptions):
         )
 
     async def update(self, name: str, **options: Any) -> Subscription:
-        # A retry could overwrite changes that others made in between.
+        # Effect.ONCE, because a retry could overwrite changes that other clients made in the meantime.
         return _subscription(await self._send("PATCH", _path(name), Effect.ONCE, options))
 
     async def unsubscribe(self, *key: str) -> None:
@@ -172,7 +178,7 @@ class RemoteSubscriptions(Subscriptions):
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
         except NotFound as error:
-            # An earlier attempt, whose response was lost, has deleted the subscription.
+            # If the outcome is unknown, assume that an earlier attempt deleted it and only the response was lost.
             if error.outcome != "unknown":
                 raise
 
@@ -187,7 +193,7 @@ class RemoteSubscriptions(Subscriptions):
         try:
             await self.get(*key)
         except NotFound as error:
-            # Without this fact, the store itself is missing.
+            # A NotFound error that names no subscription means that the store itself is missing.
             if "subscription" not in error.facts:
                 raise
             return False
@@ -205,7 +211,7 @@ class RemoteSubscriptions(Subscriptions):
         wait_ms = whole(wait_ms, "wait_ms")
         fields = {"count": whole(count, "count"), "consumer": consumer}
         while True:
-            # With several nodes, short requests show early that a node has failed.
+            # With several nodes, split the wait into short requests, to detect a failed node early.
             slice_ms = min(wait_ms, PULL_SLICE_MS) if self._transport.several else wait_ms
             wait_ms -= slice_ms
             events = await self._pull_alone(name, fields | {"wait_ms": slice_ms})
@@ -213,7 +219,11 @@ class RemoteSubscriptions(Subscriptions):
                 return events
 
     async def _pull_alone(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
-        """Pull. If an attempt whose response was lost is still open on the node, pull again after it has ended."""
+        """Pull events, and retry once if an earlier attempt of the same pull is still open on the node.
+
+        That happens when the connection of the earlier attempt was lost. The retry waits until that attempt has
+        expired.
+        """
         try:
             return await self._pull(name, fields)
         except AlreadyExists as error:
@@ -289,7 +299,7 @@ class RemoteSubscriptions(Subscriptions):
 
     async def _change_parked(self, name: str, action: str, **numbers: int | None) -> bytes:
         params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
-        # A retry would also affect events that were parked since.
+        # Effect.ONCE, because a retry would also affect events that were parked after the first attempt.
         request = Request(
             "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, needs_history="position" in params
         )
@@ -338,23 +348,23 @@ class RemoteSubscriptions(Subscriptions):
 
 
 def _definition(kind: Any, selector: Any) -> Definition:
-    """The definition in the form that all releases and feature levels store."""
+    """Normalise a subscription's definition to the form that every release and feature level stores."""
     return round_numbers(make_definition(kind, selector, None, BOUNDLESS))
 
 
 def _is_place(start: Beginning | int | None) -> bool:
-    """Whether `start` is a position that is valid in only one history. Position 0 is valid in all."""
+    """Return whether `start` is a position other than 0, and so is valid in only one history of the store."""
     return isinstance(start, int) and start > 0
 
 
 def _path(name: str) -> str:
-    # In a URL, the same rules apply to names as to stream ids.
+    # A subscription name in a URL must follow the same rules as a stream id.
     check_stream_id(name, BOUNDLESS, "name")
     return f"/subscriptions/{quote(name, safe='')}"
 
 
 def _key(key: Sequence[str]) -> tuple[str, str | None]:
-    """The name, and the type if one is given."""
+    """Convert the arguments `(name)` or `(type, name)` to a pair of name and optional type."""
     match key:
         case (name,):
             return name, None

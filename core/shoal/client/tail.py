@@ -19,7 +19,7 @@ from shoal.types import CaughtUp, Event, EventFilter
 
 
 class RemoteTail:
-    """A live read. It ends when the caller stops iterating, or with an error that cannot be retried."""
+    """Reads events live from a remote store, until the caller stops iterating or a non-retryable error occurs."""
 
     def __init__(
         self,
@@ -42,7 +42,10 @@ class RemoteTail:
         self._lost = False
 
     async def run(self, after: int | None) -> AsyncIterator[Event | CaughtUp]:
-        """Yield events after the position `after` (None: only new ones), and CaughtUp once."""
+        """Yield the events after position `after`, or only new events if `after` is None.
+
+        CaughtUp is yielded once, when all stored events have been yielded.
+        """
         if after is None:
             after = await self._head() if self._since is None else 0
         self._position = after
@@ -78,7 +81,7 @@ class RemoteTail:
             self._transport.options.on_tail(broken)
 
     async def _pause(self, node: Endpoint, failures: int) -> None:
-        """Avoid the node for some time. Pause only if no other node is available."""
+        """Mark `node` as failed, and sleep before reconnecting if no other node is available."""
         options = self._transport.options
         now_ms = options.clock.monotonic_ms()
         self._transport.nodes.failed(node, now_ms)
@@ -86,7 +89,7 @@ class RemoteTail:
             await options.sleep(options.retry.pause_ms(failures, options.random) / 1000)
 
     def _take(self, message: Message) -> Event | CaughtUp | None:
-        """The event or CaughtUp in a message; None if it has nothing new."""
+        """Decode a message into an event or CaughtUp. Return None if there is nothing new to yield."""
         if message.event == "caught-up":
             position = wire.decode(message.data, wire.CaughtUpMessage).position
             self._position = max(self._position, position)
@@ -116,7 +119,7 @@ async def _messages(chunks: AsyncIterator[bytes]) -> AsyncIterator[Message]:
 
 
 def _params(selection: EventFilter) -> dict[str, str]:
-    """The parameters for the part of the filter that the node can apply. The client applies the rest."""
+    """Return URL parameters for the part of the filter that the node can apply. The client applies the rest."""
     if fits_parameters(selection):
         return filter_params(selection)
     chosen = EventFilter(
@@ -126,7 +129,7 @@ def _params(selection: EventFilter) -> dict[str, str]:
 
 
 def _matches(selection: EventFilter, stream_id: str | None) -> Matches | None:
-    """The part of the filter that the client applies; None if there is none."""
+    """Return a predicate for the part of the filter that the client must apply, or None if the node applies all."""
     if stream_id is None:
         return None if fits_parameters(selection) else compile_filter(selection)
     within = structs.replace(selection, system=True, since=None)

@@ -1,4 +1,4 @@
-"""Sends calls to the nodes of a store, and remembers the leader and the latest position that was seen."""
+"""Sends calls to the nodes of a store, and tracks the leader and the highest event position seen so far."""
 
 from __future__ import annotations
 
@@ -42,11 +42,14 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class Request(NamedTuple):
-    """A request. `path` is percent-encoded, and relative to the store, or to the node if `of_node` is set.
+    """An API request. `path` is percent-encoded, and is relative to the store's URL unless `of_node` is set.
 
-    `wait_ms` is how long a node may wait for events before it responds, in addition to the usual timeouts.
-    `needs_history` marks a write that contains a position or a lease, which are valid only in one history of the store.
-    Reads are always treated as containing positions. `history` is the id of that history, if the caller gives it.
+    With `of_node`, `path` is relative to the node's URL. `wait_ms` is how long a node may wait for events before it
+    responds, in addition to the usual timeouts.
+
+    Positions and leases are valid in only one history of a store, so requests that contain them carry the history's id.
+    Reads always carry the id, and a write carries it if `needs_history` is set. `history` is an id that the caller
+    supplies explicitly.
     """
 
     method: str
@@ -70,7 +73,10 @@ class HttpTransport:
         self.options = options
         self.seen_position = 0
         self.history = ""
-        """The id of the history in the first response. All positions that the client remembers belong to it."""
+        """The store's history id, from the first response.
+
+        Every position that this client tracks is in that history.
+        """
         self.members = MemberDiscovery(
             self.nodes, self._cluster, options.clock.monotonic_ms, tls=all_tls(urls)
         )
@@ -80,7 +86,7 @@ class HttpTransport:
         self._watch = LivenessCheck(self._probe, options.attempt_ms)
 
     async def close(self) -> None:
-        """Close all connections. Later calls raise ShuttingDown. Does nothing in a forked child, which has none."""
+        """Close all connections, so that later calls raise ShuttingDown. Does nothing in a forked child."""
         if self._exchange.is_inherited:
             return
         await self.members.close()
@@ -92,11 +98,14 @@ class HttpTransport:
         return len(self.nodes) > 1
 
     def saw(self, position: int) -> None:
-        """Remember a position. Later reads, from any node, include everything up to it."""
+        """Record that the client has seen `position`. Later reads from any node include all events up to it."""
         self.seen_position = max(self.seen_position, position)
 
     async def call(self, request: Request) -> Reply:
-        """Send a request, and repeat it as its effect, the timeout and the retry policy allow. Raises ShoalError."""
+        """Send a request, retrying as far as its `Effect`, the timeout and the retry policy allow.
+
+        Raises ShoalError.
+        """
         self.members.refresh_if_due()
         path = request.path if request.of_node else f"{self._path}{request.path}"
         reads = request.effect in {Effect.NONE, Effect.LEASED} and not request.of_node
@@ -124,7 +133,7 @@ class HttpTransport:
             leader_first=needs_leader,
         )
         if request.wait_ms:
-            reply = await attempts.run()  # not limited, because there is only one such call for each consumer
+            reply = await attempts.run()  # long polls need no slot: each consumer has only one
         else:
             async with self._slot():
                 reply = await attempts.run()
@@ -149,7 +158,10 @@ class HttpTransport:
             self._slots.release()
 
     def _history_of(self, given: str | None) -> str:
-        """The id of the history to send: the given one, or that of this client. Raises OtherHistory if they differ."""
+        """Return the history id to send: `given` if set, and otherwise the client's own.
+
+        Raises OtherHistory if both are set and they differ.
+        """
         if given and self.history not in {"", given}:
             raise OtherHistory(given, self.history)
         return given or self.history
@@ -158,9 +170,10 @@ class HttpTransport:
     async def listen(
         self, node: Endpoint, path: str, params: Mapping[str, str], last_id: str, history: str | None = None
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Open an event stream of `node`, and yield its data. Raises Timeout if nothing arrives for too long.
+        """Open a stream of server-sent events from `node`, and yield an iterator over its bytes.
 
-        If the cluster has other nodes, a node that sends nothing is also probed with a separate request.
+        Raises Timeout if nothing arrives for too long. If the cluster has other nodes, a silent node is also probed
+        with a separate request.
         """
         options = self.options
         self.members.refresh_if_due()
@@ -177,7 +190,7 @@ class HttpTransport:
                 yield response.content.iter_any()
 
     async def _probe(self, node: Endpoint) -> bool:
-        """Whether the node responds. Always true if there is no other node."""
+        """Return whether the node responds. If it is the only node, return True without probing."""
         limit_ms = self.options.attempt_ms
         try:
             if self.several:
@@ -185,7 +198,7 @@ class HttpTransport:
         except (Timeout, Unreachable):
             return False
         except ShoalError:
-            return True  # any response shows that it is running
+            return True  # even an error response shows that the node is running
         return True
 
     async def _cluster(self, node: Endpoint) -> bytes:
@@ -211,7 +224,11 @@ class HttpTransport:
         self.saw(int(position) if position.isascii() and position.isdigit() else 0)
 
     def _params(self, request: Request) -> Mapping[str, str]:
-        """The query parameters. With several nodes, a read also gets `wait_for`, because the chosen node may lag."""
+        """Return the request's query parameters.
+
+        With several nodes, a read also includes `wait_for`, so that a lagging node first catches up with
+        `seen_position`.
+        """
         params = request.params
         if request.consistency is not None:
             params = {**params, "consistency": request.consistency}
@@ -287,7 +304,7 @@ class _Attempts:
         node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
         timeout_ms = max(1, self._deadline_ms - now_ms)
         if self._effect is Effect.ONCE:
-            # This request cannot be sent to two nodes at once, so a node that hangs must leave time for the others.
+            # This request cannot be hedged, so split the timeout: a node that hangs must leave time for the others.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
         self._tried.add(node)
         self._attempt_count += 1
@@ -296,7 +313,10 @@ class _Attempts:
         self._open[request] = _Attempt(node, sending)
 
     async def _wait_for_attempt(self) -> asyncio.Future[Reply] | None:
-        """Wait for an attempt to end, and prefer a successful one. Returns None when it is time to try another node."""
+        """Wait for an attempt to finish and return it, or return None when it is time to try another node too.
+
+        If several attempts have finished, a successful attempt is preferred.
+        """
         others = len(self._nodes) > len(self._open) and not self._exhausted()
         hedge_after_ms = self._options.attempt_ms + self._wait_ms
         done, _ = await asyncio.wait(
@@ -310,7 +330,7 @@ class _Attempts:
         return self._attempt_count >= self._options.retry.attempts * len(self._nodes)
 
     def _mark_unresponsive(self) -> None:
-        """Mark the nodes with requests in flight as failed, so that other calls avoid them until they respond."""
+        """Mark each node with an attempt in flight as failed, so that other calls avoid it until it responds."""
         now_ms = self._options.clock.monotonic_ms()
         self._extend(now_ms)
         for node, _ in self._open.values():
@@ -319,7 +339,10 @@ class _Attempts:
         self._on_failure()
 
     async def _handle_failure(self, ended: asyncio.Future[Reply]) -> bool:
-        """Handle a failed attempt. Returns whether to start another one now; raises if no attempt is left."""
+        """Handle a failed attempt, and return whether to start a new attempt now.
+
+        Raises the call's final error if no further attempt is allowed.
+        """
         (node, _), error = self._open.pop(ended), ended.exception()
         if not isinstance(error, ShoalError):
             raise error or AssertionError("a failed attempt has no exception")
@@ -340,12 +363,12 @@ class _Attempts:
         return not exhausted and not any(future.done() for future in self._open)
 
     def _best_error(self, error: ShoalError) -> ShoalError:
-        """Prefer an error that a node returned to the error that another node is unreachable."""
+        """Choose the error to report. An earlier error response is preferred to a failure to connect."""
         unsent = isinstance(error, Unreachable) and error.outcome == "not-applied"
         return self._returned_error if unsent and self._returned_error is not None else error
 
     def _extend(self, now_ms: int) -> None:
-        """Extend the deadline by the time that a node was asked to wait for events."""
+        """Extend the call's deadline by the time that the latest attempt spent long-polling, up to `wait_ms`."""
         self._deadline_ms += min(self._wait_ms, now_ms - self._began_ms)
 
     def _record_failure(self, node: Endpoint, error: ShoalError, now_ms: int) -> None:
@@ -371,7 +394,7 @@ class _Attempts:
         return options.retry.pause_after(error, rounds, options.random)
 
     async def _pause(self, pause_ms: int) -> None:
-        """Pause until the time is over or an attempt in progress ends."""
+        """Sleep for `pause_ms`, or until an attempt in flight finishes."""
         if not pause_ms:
             return
         if not self._open:
@@ -394,4 +417,4 @@ async def _cancel(futures: Collection[asyncio.Future[Any]]) -> None:
         await asyncio.wait(left)
     for future in futures:
         if not future.cancelled():
-            future.exception()  # asyncio logs an exception that is never retrieved
+            future.exception()  # retrieve the exception, or asyncio would log it

@@ -55,7 +55,7 @@ class ReadDelivered(ReadEvent, kw_only=True):
     attempt: int
 
     def event(self) -> Delivered:
-        """Returns the event without decoding its data."""
+        """Convert to a `Delivered` event, without decoding the payload."""
         return self._as(Delivered, lease=self.lease, attempt=self.attempt)
 
 
@@ -67,12 +67,12 @@ class ReadParked(ReadEvent, kw_only=True):
     replaying: bool = False
 
     def event(self) -> ParkedEvent:
-        """Returns the event without decoding its data."""
+        """Convert to a `ParkedEvent`, without decoding the payload."""
         return self._as(ParkedEvent, reason=self.reason, attempts=self.attempts, replaying=self.replaying)
 
 
 class StreamEvents(msgspec.Struct):
-    """A page of one stream."""
+    """A page of events from one stream."""
 
     stream_id: str
     version: int
@@ -96,7 +96,7 @@ class Snapshots(msgspec.Struct):
 
 
 class AppendedResponse(msgspec.Struct):
-    """The result of an append to one stream, or the part of a stream in the result of an append to several."""
+    """The result of an append to one stream. Also used for each stream's entry in `AppendedManyResponse`."""
 
     stream_id: str
     first_version: int
@@ -115,7 +115,10 @@ class AppendedManyResponse(msgspec.Struct):
 
 
 class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """A subscription in a response, with its options as fields. Unknown fields of later releases are ignored."""
+    """A subscription as it appears in a response, with its options as top-level fields.
+
+    Unknown fields from later releases are ignored.
+    """
 
     name: str
     type: SubscriptionType
@@ -125,7 +128,7 @@ class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_un
     created: datetime
 
     def subscription(self) -> Subscription:
-        """The subscription."""
+        """Convert to a `Subscription`."""
         options = SubscriptionOptions(
             **{name: getattr(self, name) for name in SubscriptionOptions.__struct_fields__}
         )
@@ -143,7 +146,7 @@ class AllSubscriptions(msgspec.Struct):
 
 
 class Pulled(msgspec.Struct):
-    """Leased events."""
+    """The response to a pull: the events that were leased to the consumer."""
 
     events: list[ReadDelivered]
 
@@ -156,20 +159,20 @@ class ParkedEvents(msgspec.Struct):
 
 
 class FoldedResponse(msgspec.Struct):
-    """A folded stream."""
+    """The response to an aggregate request: the state folded from a stream's events."""
 
     version: int
     state: Raw
 
 
 class CaughtUpMessage(msgspec.Struct):
-    """The message that an event stream sends after all stored events."""
+    """The server-sent event that signals that all stored events have been sent."""
 
     position: int
 
 
 def decode(raw: bytes, shape: type[T]) -> T:
-    """Decode a response. Raises InternalError if this release does not understand it."""
+    """Decode a response body as `shape`. Raises InternalError if the body does not have that shape."""
     try:
         return msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -188,7 +191,7 @@ def append_body(events: Sequence[ProposedEvent], expected_version: int, reuse_id
 def _write_fields(
     events: Sequence[ProposedEvent], expected_version: int, reuse_ids: int | None, *, cbor: bool
 ) -> dict[str, Any]:
-    """The fields for one stream. `reuse_ids` is left out if possible, because earlier releases refuse it."""
+    """Return the body fields for one stream. `reuse_ids` is omitted if None, because earlier releases refuse it."""
     fields = {"expected_version": expected_version, "events": _events(events, cbor=cbor)}
     return fields if reuse_ids is None else fields | {"reuse_ids": reuse_ids}
 
@@ -225,7 +228,7 @@ def query_body(query: Query, after: int | None, count: int) -> Body:
 def snapshot_body(
     data: bytes, content_type: str | None, metadata: bytes | None, metadata_type: str | None
 ) -> Body:
-    """The body that saves a snapshot."""
+    """Encode the body of a request to save a snapshot."""
     cbor = content_type is not None or metadata_type is not None
     fields = {"data": _value(data, content_type, cbor=cbor)}
     if metadata is not None:
@@ -234,7 +237,7 @@ def snapshot_body(
 
 
 def plain_body(fields: dict[str, Any]) -> Body:
-    """A JSON body without payloads, such as a subscription.
+    """Encode a JSON body that contains no event payloads, such as a subscription's definition.
 
     Raises InvalidRequest for values that JSON cannot express.
     """
@@ -273,7 +276,7 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
     if event.tags is not None:
         fields["tags"] = event.tags
     if event.occurred_us is not None:
-        # The node would refuse a small number as seconds or milliseconds.
+        # Send a time near 1970 as text. The node would refuse a small number as a mix-up with seconds or ms.
         small = abs(event.occurred_us) < YEAR_US
         fields["occurred_at"] = timestamp(event.occurred_us) if small else event.occurred_us
     return fields

@@ -1,11 +1,11 @@
-"""Forms exactly one cluster from empty nodes: a state machine without clock, disk or network.
+"""Forms exactly one cluster from empty nodes. This is a state machine that uses no clock, disk or network.
 
 The node with the lowest node id is the initiator. Each node durably promises to join one exact list of members, and
-never another one. The cluster begins only when all members of the list have promised. Two clusters can therefore never
-share a node.
+never promises to join a different list. The cluster starts only when all members of the list have promised. Two
+clusters can therefore never share a node.
 
-The caller must save `to_save` durably (`save_promise`) and then call `saved`; until then `ready` returns no messages.
-Lost messages are repeated when `deadline_ms` is reached.
+Whenever `to_save` is set, the caller must persist it with `save_promise` and then call `saved`. Until then, `ready`
+returns no messages. Lost messages are resent when `deadline_ms` is reached.
 """
 
 from __future__ import annotations
@@ -27,13 +27,19 @@ from shoal.raft.log import Member
 
 ASK_AGAIN_MS: Final = 1000
 STABLE_MS: Final = 3000
-"""How long the set of known nodes must be stable before the initiator asks for promises. Nodes appear one by one."""
+"""How long the set of known nodes must stay unchanged before the initiator asks for promises.
+
+The wait is needed because nodes are discovered one at a time.
+"""
 CANDIDATES_MAX: Final = 64
 OUTBOX_MAX: Final = 256
 
 
 class Candidate(msgspec.Struct, frozen=True):
-    """An authenticated node. `cluster_id` comes from its configuration or its data, and may be empty."""
+    """An authenticated node that might join the new cluster.
+
+    `cluster_id` comes from the node's configuration or its data, and may be empty.
+    """
 
     node_id: str
     incarnation: bytes
@@ -44,14 +50,15 @@ class Candidate(msgspec.Struct, frozen=True):
     cluster_id: str = ""
 
     def member(self) -> Member:
-        """This node as a voter in the configuration of the new cluster."""
+        """Return the `Member` that represents this node as a voter in the new cluster's configuration."""
         return Member(self.node_id, self.incarnation, True, self.key_hash, self.addresses, self.url)  # noqa: FBT003 - a voter
 
 
 class Bootstrap:
-    """One node's bootstrap state. `expect` is the cluster size, and `granted` a promise saved at an earlier start.
+    """One node's bootstrap state.
 
-    A promise that was made with another data directory is void, because that node no longer exists.
+    `expect` is the size of the new cluster, and `granted` is the promise that this node saved before a restart, if any.
+    That promise is ignored if it was made by another incarnation of this node, that is, with another data directory.
     """
 
     def __init__(self, own: Candidate, expect: int, granted: Promise | None = None) -> None:
@@ -67,15 +74,15 @@ class Bootstrap:
 
     @property
     def begun(self) -> tuple[Member, ...] | None:
-        """The members, once the start of the cluster is saved.
+        """The members of the new cluster once the decision to start it is durable, and None before that.
 
-        The caller then writes the first configuration into the empty journal.
+        When this is set, the caller writes the first configuration into the empty journal.
         """
         promise = self._promise
         return promise.members if promise is not None and promise.begun and self.to_save is None else None
 
     def receive(self, candidate: Candidate, now_ms: int) -> None:
-        """A node has connected. If two have the same node id, the later one counts."""
+        """Record that a node has connected. It replaces any earlier candidate with the same node id."""
         known = self._candidates.get(candidate.node_id)
         full = known is None and len(self._candidates) >= CANDIDATES_MAX
         if candidate.node_id == self._own.node_id or candidate == known or full:
@@ -84,7 +91,7 @@ class Bootstrap:
         self._restart_wait(now_ms)
 
     def lost(self, node_id: str, now_ms: int) -> None:
-        """The last connection to a node has ended. It does not count until it connects again."""
+        """Record that the last connection to a node has closed. The node is not a candidate until it reconnects."""
         if node_id != self._own.node_id and self._candidates.pop(node_id, None) is not None:
             self._restart_wait(now_ms)
 
@@ -101,7 +108,7 @@ class Bootstrap:
                 self._on_begin(sender_id, message.members)
 
     def handle_deadline(self, now_ms: int) -> None:
-        """Send or repeat requests if the deadline is reached."""
+        """Send or resend bootstrap messages if `deadline_ms` has been reached."""
         if self.deadline_ms is None or now_ms < self.deadline_ms:
             return
         if self._promise is None:
@@ -110,19 +117,19 @@ class Bootstrap:
         self._ask(now_ms)
 
     def ready(self) -> list[tuple[str, Message]]:
-        """The messages to send, each once. Empty while `to_save` is not saved."""
+        """Remove and return the queued outgoing messages. Returns an empty list until `to_save` has been saved."""
         if self.to_save is not None:
             return []
         outbox, self._outbox = self._outbox, []
         return outbox
 
     def saved(self, promise: Promise) -> None:
-        """The promise from `to_save` is durable now."""
+        """Record that `promise`, which the caller took from `to_save`, is now durable."""
         if self.to_save is promise:
             self.to_save = None
 
     def status(self) -> str:
-        """A sentence that says what this node waits for, for the log and `shoal doctor`."""
+        """Describe what this node is waiting for, for the log and for `shoal doctor`."""
         promise = self._promise
         if promise is not None:
             return self._status_of(promise)
@@ -135,15 +142,16 @@ class Bootstrap:
     # --- the initiator
 
     def _restart_wait(self, now_ms: int) -> None:
-        """Restart the timer, because the known nodes have changed. The initiator asks for promises when it expires."""
+        """Restart the timer after the known nodes have changed. When it expires, the initiator asks for promises."""
         if self._promise is None:
             mine = not self._obstacle() and min(self._eligible()) == self._own.node_id
             self.deadline_ms = now_ms + STABLE_MS if mine else None
 
     def _ask(self, now_ms: int) -> None:
-        """On the initiator, ask the nodes that have not promised yet.
+        """Send this node's periodic bootstrap messages.
 
-        Every other node repeats its promise, since the cluster may have started already.
+        The initiator asks each node that has not promised yet. Any other node resends its own promise, so that a node
+        which has already started the cluster responds with `Begin`.
         """
         promise = self._promise
         if promise is None or promise.begun:
@@ -196,7 +204,7 @@ class Bootstrap:
             self._send(sender_id, BootstrapGrant(members_hash(members)))
 
     def _objection(self, sender_id: str, members: tuple[Member, ...]) -> str:
-        """Why this node may not promise to join `members`; empty if it may."""
+        """Return why this node must not promise to join `members`, or "" if it may promise."""
         obstacle = self._obstacle()
         if obstacle:
             return f"{self._own.node_id}: {obstacle}"[:300]
@@ -229,7 +237,7 @@ class Bootstrap:
         self.deadline_ms = None
 
     def _send(self, node_id: str, message: Message) -> None:
-        """Queue a message. If the queue is full because the disk hangs, it is dropped and repeated later."""
+        """Queue a message. If a stalled disk has let the queue fill up, drop the message; it is resent later."""
         if (node_id, message) not in self._outbox and len(self._outbox) < OUTBOX_MAX:
             self._outbox.append((node_id, message))
 
@@ -244,7 +252,7 @@ class Bootstrap:
         return [member.node_id for member in promise.members if member.node_id != self._own.node_id]
 
     def _eligible(self) -> dict[str, Candidate]:
-        """The candidates with the cluster id of this node, by node id."""
+        """Return the candidates that have the same cluster id as this node, keyed by node id."""
         mine = self._own.cluster_id
         return {
             node_id: each
@@ -253,7 +261,7 @@ class Bootstrap:
         }
 
     def _obstacle(self) -> str:
-        """Why no cluster can be formed with the known nodes; empty if one can."""
+        """Return why the known nodes cannot form a cluster, or "" if they can."""
         eligible = self._eligible()
         full = sorted(node_id for node_id, each in eligible.items() if not each.empty)
         if self._own.node_id in full:
@@ -299,5 +307,5 @@ class Bootstrap:
 
 
 def _identity(member: Member) -> tuple[str, bytes, bytes, bool, bool]:
-    """What two nodes must agree on about a member. Its addresses may differ."""
+    """Return the fields of a member on which all nodes must agree. The addresses are not among them."""
     return member.node_id, member.incarnation, member.key_hash, member.voter, member.witness

@@ -1,4 +1,4 @@
-"""Runs `Bootstrap` on an empty node: sends its messages, and saves its promise to disk."""
+"""Drives the `Bootstrap` state machine on an empty node, by sending its messages and saving its promise."""
 
 from __future__ import annotations
 
@@ -29,13 +29,16 @@ class BootstrapDriver:
         self._saving = False
 
     async def begin(self, own: Candidate, expect: int) -> None:
-        """Start, if more than one node is expected. Raises StorageError if the saved promise is damaged."""
+        """Start bootstrapping if `expect` is more than one node.
+
+        Raises StorageError if the saved promise is damaged.
+        """
         if expect > 1:
             granted = await run_job(self._node.helper, partial(promise.load_promise, self._data_dir))
             self._bootstrap = Bootstrap(own, expect, granted)
 
     def stop(self) -> None:
-        """Stop, because this node is a member of a cluster now."""
+        """Stop bootstrapping, because this node is now a member of a cluster."""
         self._bootstrap = None
 
     @property
@@ -48,7 +51,7 @@ class BootstrapDriver:
         return self._node.config.data_dir
 
     def seen(self, seen: PeerSeen) -> None:
-        """Another node has connected."""
+        """Record that another node has connected."""
         if self._bootstrap is not None:
             hello = seen.hello
             candidate = Candidate(
@@ -63,12 +66,12 @@ class BootstrapDriver:
             self._bootstrap.receive(candidate, self._now_ms())
 
     def lost(self, node_id: str) -> None:
-        """The last connection to a node has ended."""
+        """Record that the last connection to a node has closed."""
         if self._bootstrap is not None:
             self._bootstrap.lost(node_id, self._now_ms())
 
     def receive(self, sender: str, data: bytes) -> None:
-        """Handle a message of another node. Raises FrameError if it is invalid."""
+        """Handle a bootstrap message from another node. Raises FrameError if the message is invalid."""
         message = promise.decode(data)
         if message is None:
             raise FrameError("not a valid bootstrap message")
@@ -77,7 +80,7 @@ class BootstrapDriver:
             self._advance()
 
     def tick(self) -> None:
-        """Repeat messages that are due. Called every second."""
+        """Send or resend the bootstrap messages that are due. Called every second."""
         if self._bootstrap is not None:
             self._bootstrap.handle_deadline(self._now_ms())
             self._advance()

@@ -1,6 +1,6 @@
-"""The messages with which empty nodes form a new cluster, and the promise that each of them saves on disk.
+"""The messages that empty nodes exchange to form a new cluster, and the promise that each node saves on disk.
 
-The messages come from authenticated peers. `decode` checks all sizes nevertheless.
+Although the messages come from authenticated peers, `decode` checks all sizes.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ _FORMAT: Final = 1
 
 
 class AskGrant(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
-    """The initiator asks a node to promise that it joins exactly this cluster."""
+    """The initiator's request that a node promise to join the cluster with exactly these `members`."""
 
     members: tuple[Member, ...]
 
 
 class BootstrapGrant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
-    """The sender has durably promised to join the cluster with this hash.
+    """The sender has durably promised to join the cluster whose member list has the hash `members_hash`.
 
     If the cluster has already started, the receiver responds with `Begin`.
     """
@@ -39,13 +39,13 @@ class BootstrapGrant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, tag="refuse"):
-    """The sender does not promise. `reason` is a sentence for the operator."""
+    """The sender refuses to promise to join the cluster. `reason` is an explanation for the operator."""
 
     reason: str
 
 
 class Begin(msgspec.Struct, frozen=True, array_like=True, tag="begin"):
-    """All nodes have promised, so the cluster begins."""
+    """Announces that all nodes have promised to join, so the cluster starts."""
 
     members: tuple[Member, ...]
 
@@ -73,12 +73,12 @@ _decoder: Final = msgspec.msgpack.Decoder(Message)
 
 
 def encode(message: Message) -> bytes:
-    """The bytes of a message."""
+    """Encode a bootstrap message."""
     return msgspec.msgpack.encode(message)
 
 
 def decode(body: bytes) -> Message | None:
-    """The message; None if it is invalid."""
+    """Decode a bootstrap message, or return None if it is invalid."""
     if len(body) > MESSAGE_BYTES_MAX:
         return None
     try:
@@ -117,13 +117,16 @@ def members_hash(members: tuple[Member, ...]) -> bytes:
 
 
 def save_promise(data_dir: Path, promise: Promise) -> None:
-    """Save the promise durably, before any message that depends on it is sent. Blocks. Raises OSError."""
+    """Save the promise durably. Call this before sending any message that depends on it. Blocks. Raises OSError."""
     file = _File(_FORMAT, promise, _digest(promise))
     write_durably(data_dir / BOOTSTRAP_FILE, msgspec.json.format(msgspec.json.encode(file)) + b"\n")
 
 
 def load_promise(data_dir: Path) -> Promise | None:
-    """Load the promise of an earlier start; None without one. Blocks. Raises StorageError if the file is damaged."""
+    """Load the promise that was saved before a restart, or return None if there is none.
+
+    Blocks. Raises StorageError if the file is damaged.
+    """
     path = data_dir / BOOTSTRAP_FILE
     try:
         file = msgspec.json.decode(path.read_bytes(), type=_File)

@@ -1,9 +1,10 @@
 """Copies the databases to a node that is too far behind to catch up from the journals (a Raft snapshot).
 
-The receiver asks for a copy and reports what it has. The sender sends chunks, at most `AHEAD_CHUNKS` before they
-are acknowledged and at most `RATE_BYTES_S`, so that other traffic is not disturbed. A lost chunk ends the transfer. The
-receiver then asks again and continues where it was, also after a restart. When the copy is complete the receiving node
-closes, the copy replaces its databases (`shoal.storage.transfer.install`), and the node opens again.
+The receiver requests a copy and reports how much of it has already arrived. The sender keeps at most `AHEAD_CHUNKS`
+chunks in flight, and limits its rate to `RATE_BYTES_S` so that other traffic is not disturbed. A lost chunk ends the
+transfer. The receiver then sends a new request and resumes where it stopped, even after a restart. When the copy is
+complete, the receiving node closes, replaces its databases with the copy (`shoal.storage.transfer.install`), and
+reopens.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from shoal.storage.transfer.importer import Importer, ManifestOnly, for_a_witnes
 AHEAD_CHUNKS: Final = 16
 RATE_BYTES_S: Final = 16 * 1024 * 1024
 SILENCE_S: Final = 10.0
-"""Timeout after which a transfer is aborted."""
+"""A transfer is aborted if the other node is silent for this long."""
 RETRY_S: Final = 2.0
 SENDING_MAX: Final = 2
 
@@ -68,7 +69,7 @@ Send = Callable[[str, Any], bool]
 
 
 class _Sending:
-    """A transfer to another node."""
+    """The state of one outgoing transfer of the databases."""
 
     def __init__(self, node_id: str, ask: AskCopy) -> None:
         self.node_id = node_id
@@ -79,7 +80,7 @@ class _Sending:
 
 
 class CatchUp:
-    """Sends and receives copies. `arrived` is called when a copy is complete and must be installed."""
+    """Sends and receives copies of the databases. `arrived` is called when a received copy is ready to install."""
 
     def __init__(self, node: Node, send: Send, arrived: Callable[[], None]) -> None:
         self._node = node
@@ -96,7 +97,7 @@ class CatchUp:
     # -- receiving -------------------------------------------------------------------------------
 
     def fetch(self, source: str) -> None:
-        """Start to copy from `source`, unless a copy is in progress."""
+        """Start fetching the databases from the node `source`, unless a fetch is already in progress."""
         if self._receiving is None:
             self._receiving = self._loop.create_task(self._receive(source))
 
@@ -148,7 +149,7 @@ class CatchUp:
     # -- sending ---------------------------------------------------------------------------------
 
     def receive(self, sender: str, message: CopyMessage) -> None:
-        """Handle a message of another node."""
+        """Handle a database transfer message from another node."""
         if isinstance(message, AskCopy):
             self._begin_sending(sender, message)
         elif isinstance(message, CopyTaken):
@@ -194,7 +195,8 @@ class CatchUp:
         members = self._node.driver.core.configuration.members
         witness = any(m.witness and m.node_id == sending.node_id for m in members)
         if witness:
-            await self._node.hold()  # so that the committed data includes the witness
+            # Commit the databases first, so that the copy lists the witness as a member.
+            await self._node.hold()
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
             await self._send_all(sending, islice(exporter.events(), 1))
@@ -237,5 +239,5 @@ class CatchUp:
 
 
 def pause_s(size: int) -> float:
-    """The pause after a chunk of this size, shorter than the timeout of the receiver."""
+    """Return the pause after sending `size` bytes. The pause is capped so that the receiver does not time out."""
     return min(size / RATE_BYTES_S, SILENCE_S / 2)

@@ -1,8 +1,8 @@
-"""A node as a member of a cluster: connects the node with its peers.
+"""Connects a node to its peers, so that it can be a member of a cluster.
 
-The node itself (`shoal.node.node`) only knows that messages can be sent to peers. This module provides the network: it
-connects to the members in the cluster's configuration and to no other node. An empty node forms a new cluster with
-others, or waits until it is added to one.
+The node itself (`shoal.node.node`) only knows that messages can be sent to peers. This module provides the network, and
+connects only to the members in the cluster's configuration. An empty node either forms a new cluster with other nodes,
+or waits to be added to an existing cluster.
 """
 
 from __future__ import annotations
@@ -46,10 +46,10 @@ from shoal.store.pipeline.forwarding import Forward, Refused
 
 TICK_S: Final = 1.0
 INTERFACES_S: Final = 3.0
-"""Interval at which the addresses of this machine are checked, because DHCP may change them at any time.
+"""How often this machine's addresses are checked, because DHCP may change them at any time.
 
-It is shorter than the five seconds after which a silent connection ends, so that the next hello contains the new
-address.
+The interval is shorter than the five-second timeout for silent connections, so the hello message of the next connection
+already contains the new address.
 """
 DEFAULT_PEER_LISTEN: Final = "0.0.0.0:4590"
 HAND_OVER_S: Final = 2.0
@@ -58,7 +58,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class _Wire:
-    """Implements shoal.consensus.ports.Peers with the transport."""
+    """Implements shoal.consensus.ports.Peers on top of a `PeerTransport`."""
 
     def __init__(self, transport: PeerTransport) -> None:
         self._transport = transport
@@ -87,14 +87,14 @@ class ClusterNode:
         self._moved = asyncio.Event()
         self._reconciling: asyncio.Task[None] | None = None
         self.must_reopen = asyncio.Event()
-        """Set when a copy of the databases must be installed: the owner has to close this node and open it again."""
+        """Set when a copy of the databases is ready to install. The owner must then close and reopen this node."""
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
         """Creates the HTTP protocol for requests that other members forward."""
         self._copies = CatchUp(node, self._driver.send_bulk, self.must_reopen.set)
         self._tokens = TokenSync(node, self._driver.send_bulk)
         self.hints: Callable[[], Sequence[str]] = lambda: config.seeds
         self.on_member: Callable[[str, Sequence[str]], None] = lambda _node_id, _addresses: None
-        """Called with the addresses at which a member was reached."""
+        """Called with a member's node id and the addresses at which that member was reached."""
         self.on_moved: Callable[[Sequence[str]], None] = lambda _addresses: None
         """Called when the addresses of this node have changed."""
         self._enroller = self._make_enroller() if enrols else None
@@ -143,7 +143,7 @@ class ClusterNode:
         self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
 
     def _conflict(self) -> str:
-        """A message for the operator about nodes with the same identity; empty if there are none."""
+        """Return a message for the operator about nodes that share an identity or changed hardware, or ""."""
         return self._duplicates.conflict() or self.stale_members.conflict()
 
     def _make_enroller(self) -> Enroller:
@@ -155,7 +155,10 @@ class ClusterNode:
         )
 
     def _use_identity(self, identity: TlsIdentity) -> None:
-        """Use a new key or new certificate authorities. The old ones stay valid until the members know the new ones."""
+        """Switch to a new key or new certificate authorities.
+
+        The old credentials stay valid until the other members know the new credentials.
+        """
         self.transport.reload(identity)
         self._identity = self.members.identity = identity
 
@@ -230,11 +233,11 @@ class ClusterNode:
         self._run(self.keys.run())
 
     async def __aenter__(self) -> Self:
-        """The node itself."""
+        """Return this node."""
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        """Close."""
+        """Close this node."""
         await self.close()
 
     async def close(self) -> None:
@@ -290,7 +293,7 @@ class ClusterNode:
         self.transport.dial(self.members.where())
 
     def where(self) -> tuple[str, str]:
-        """The id and peer address of the leader, for forwarding requests. Raises Unavailable if there is none."""
+        """Return the leader's id and peer address, for forwarding requests. Raises Unavailable without a leader."""
         leader = self._driver.leader
         if leader is None:
             raise self._why_leaderless()
@@ -323,7 +326,7 @@ class ClusterNode:
         return self.transport.http_context()
 
     def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
-        """Whether the certificate belongs to this member and has a valid key."""
+        """Return whether `certificate` belongs to the member `node_id` and its key is still valid."""
         return self.transport.vouches(node_id, certificate)
 
     # -- messages --------------------------------------------------------------------------------
@@ -360,7 +363,7 @@ class ClusterNode:
             self.watch.tick()
             self.stale_members.tick()
             if self.members.configuration.members:
-                self._bootstrap.stop()  # the first entry may have come from another member
+                self._bootstrap.stop()  # another member may have replicated the first configuration here
             self._bootstrap.tick()
             if (leader := self._driver.leader) is not None and self._driver.core.rebuilding:
                 self._copies.fetch(leader)
@@ -376,16 +379,16 @@ class ClusterNode:
         )
 
     def _probe_for_peers(self) -> None:
-        """Contact the addresses at which missing members, or nodes for a new cluster, may be."""
+        """Probe the addresses where disconnected members, or candidates for a new cluster, might be found."""
         missing = [m for m in self.members.configuration.members if m.node_id != self._driver.own.node_id]
         if not missing or any(not self.transport.connected(m.node_id) for m in missing):
             hints = dict.fromkeys((*self.hints(), *self.members.shared_addresses()))
             self.transport.probe([a for a in hints if a not in self.members.place.addresses])
 
     async def _follow_interfaces(self, find_addresses: Callable[[], Place]) -> None:
-        """Announce the addresses of this node whenever they change.
+        """Poll this node's addresses, and announce them whenever they change.
 
-        While there is no network, the last ones are kept.
+        While the network is down, the previous addresses are kept.
         """
         while True:
             await asyncio.sleep(INTERFACES_S)
@@ -399,7 +402,7 @@ class ClusterNode:
                 self.on_moved(place.addresses)
 
     def _announce_changes(self) -> None:
-        """Contact the leader when this node has a new key or new addresses, so that the leader records them."""
+        """Reconnect to the leader if this node's key or addresses have changed, so that the leader records them."""
         own, place = self.members.find(self._driver.own.node_id), self.members.place
         leader = self._driver.leader
         if own is None or leader is None:
@@ -409,11 +412,11 @@ class ClusterNode:
             self.transport.probe([] if address is None else [address])
 
     def is_alive(self, node_id: str) -> bool:
-        """Whether the node is this one, or is connected."""
+        """Return whether `node_id` is this node or a connected peer."""
         return node_id == self._driver.own.node_id or self.transport.connected(node_id)
 
     def _on_moved(self) -> None:
-        """The leader, or the connection to it, may have changed."""
+        """Wake the callers of `until_other`, because the leader or the connection to the leader may have changed."""
         moved, self._moved = self._moved, asyncio.Event()
         moved.set()
 
@@ -428,7 +431,7 @@ class ClusterNode:
         self.transport.recheck()
 
     def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task without which the node cannot work: its failure stops the node."""
+        """Start an essential background task. If the task fails, the node stops."""
         task = self._loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_work_done)
@@ -443,12 +446,12 @@ class ClusterNode:
     # -- shoal.http.protocol.context.ServedCluster --------------------------------------------------------
 
     def obstacle(self) -> Unavailable | None:
-        """Why this node cannot serve requests; None if it can."""
+        """Return an error that says why this node cannot serve requests, or None if it can serve them."""
         return self.watch.obstacle()
 
     @property
     def peer_port(self) -> int | None:
-        """The port for other nodes; None before the node listens."""
+        """The port on which this node listens for peers, or None if it is not listening yet."""
         addresses = self.members.place.addresses
         return split_address(addresses[0])[1] if addresses else None
 
@@ -458,11 +461,11 @@ class ClusterNode:
         return self.watch.lag_ms
 
     async def accept(self, node_id: str) -> None:
-        """Accept that a member runs on other hardware than before. Raises InvalidRequest, Unavailable."""
+        """Approve that a member has moved to different hardware. Raises InvalidRequest, Unavailable."""
         await self.stale_members.accept(node_id)
 
     def stats(self) -> dict[str, float]:
-        """Values for the metrics."""
+        """Return the cluster metrics of this node."""
         return self.watch.stats()
 
     def view(self) -> dict[str, Any]:
@@ -481,7 +484,7 @@ class ClusterNode:
 
 
 def _require_own_data(node: Node, identity: TlsIdentity) -> None:
-    """Refuse the data of another cluster or another node. Raises ConfigError."""
+    """Raise ConfigError if the data directory belongs to a different cluster or node than the certificate."""
     info = node.info()
     if (info["cluster_id"], info["node_id"]) != (identity.cluster_id, identity.node_id):
         raise ConfigError(

@@ -1,8 +1,8 @@
 """Encodes and decodes the messages between the members of a cluster.
 
-A frame of the transport carries a message as one byte string, so the transport can limit and decompress frames without
-knowing their content. The byte string is decoded directly into the message type. Messages of nodes that form a new
-cluster are sent in a list with one item instead.
+Each transport frame carries one message as an opaque byte string, so the transport can limit and decompress frames
+without knowing their content. The byte string is decoded directly into the message type. Bootstrap messages are the
+exception: their byte string is wrapped in a one-item list.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _decode: Final = msgspec.msgpack.Decoder(AnyMessage).decode
 
 
 def decode_message(value: Any) -> AnyMessage:
-    """The message that a frame carries. Raises FrameError if the frame does not contain a valid one."""
+    """Decode the message in a frame. Raises FrameError if the frame contains no valid message."""
     if not isinstance(value, bytes):
         raise FrameError("the frame contains no message")
     try:

@@ -1,10 +1,10 @@
-"""Tracks nodes that share an identity, and members that run on other hardware than before.
+"""Tracks nodes that share an identity, and members that have moved to different hardware.
 
-Two nodes share an identity if a card was copied, or if two certificates have the same name. Both have a valid
-certificate, so neither can be preferred. The operator is shown the command that gives a copy its own identity.
+Two nodes share an identity if an SD card was cloned, or if two certificates have the same name. Both nodes have a valid
+certificate, so neither can be preferred. The operator is shown the command that gives a clone its own identity.
 
-A member on other hardware waits until an operator accepts it. Its card may be a copy, in which case the former board
-could start again with older data.
+A member on different hardware waits until an operator accepts the move. Its SD card may be a clone, in which case the
+original board could start again with older data.
 """
 
 from __future__ import annotations
@@ -16,11 +16,14 @@ from shoal.peers.hello import MOVED, PeerSeen, Refusal
 
 DUPLICATES_MAX: Final = 8
 SILENT_MS: Final = 30_000
-"""A disconnected node contacts the others every second or two. After this much silence it is considered gone."""
+"""A duplicate or waiting node is considered gone after being silent for this long.
+
+A running node that is not connected contacts the other nodes every second or two.
+"""
 
 
 class DuplicateIdentities:
-    """The recently connected duplicates of a node. `description` is the description of that node for messages."""
+    """Tracks the duplicates of one node that have connected recently. `description` names that node in messages."""
 
     def __init__(self, description: str, now_ms: Callable[[], int]) -> None:
         self._description = description
@@ -28,7 +31,7 @@ class DuplicateIdentities:
         self._contacts: dict[bytes, tuple[str, int]] = {}
 
     def receive(self, seen: PeerSeen) -> None:
-        """Another node with the same identity has connected."""
+        """Record that another node with the same identity has connected."""
         run = seen.hello.life.run
         announced = self._contacts.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]
         if run in self._contacts or len(self._contacts) < DUPLICATES_MAX:
@@ -41,7 +44,7 @@ class DuplicateIdentities:
         return sorted({address for address, _ in self._contacts.values()})
 
     def conflict(self) -> str:
-        """A message for the operator; empty if there are no duplicates."""
+        """Return a message for the operator about the duplicates, or "" if there are none."""
         addresses = self.addresses()
         if not addresses:
             return ""
@@ -53,30 +56,33 @@ class DuplicateIdentities:
 
 
 class HardwareChanges:
-    """The members on other hardware that wait to be accepted."""
+    """Tracks the members that have moved to different hardware and wait for an operator to accept the move."""
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._waiting: dict[str, tuple[PeerSeen, str, int]] = {}
 
     def refuse(self, seen: PeerSeen, before: Sequence[str]) -> Refusal:
-        """Refuse a member that has to wait; `before` are its former addresses."""
+        """Record that a member is waiting for acceptance, and return the refusal to send to it.
+
+        `before` lists the member's previous addresses.
+        """
         node_id, now = seen.hello.node_id, next(iter(seen.hello.addresses), seen.address)
         text = hardware_change_message(node_id, now, before)
         self._waiting[node_id] = (seen, text, self._now_ms())
         return Refusal(MOVED, text)
 
     def discard(self, node_id: str) -> None:
-        """Stop tracking a member, because it no longer waits."""
+        """Stop tracking a member that is no longer waiting for acceptance."""
         self._waiting.pop(node_id, None)
 
     def find(self, node_id: str) -> PeerSeen | None:
-        """The last hello of a waiting member; None if it does not wait."""
+        """Return the latest hello from a member that is waiting for acceptance, or None if it is not waiting."""
         found = self._recent().get(node_id)
         return None if found is None else found[0]
 
     def conflict(self) -> str:
-        """A message for the operator about the first waiting member; empty if there is none."""
+        """Return a message for the operator about the first member that awaits acceptance, or "" if none does."""
         return next((text for _, text, _ in self._recent().values()), "")
 
     def _recent(self) -> dict[str, tuple[PeerSeen, str, int]]:
@@ -86,7 +92,10 @@ class HardwareChanges:
 
 
 def hardware_change_message(node_id: str, now: str, before: Sequence[str]) -> str:
-    """A message for the operator about a member that is at address `now` and was at `before`."""
+    """Return a message for the operator about a member that has moved to different hardware.
+
+    `now` is the member's current address, and `before` lists its previous addresses.
+    """
     was = f", and was at {before[0]}" if before and before[0] != now else ""
     return (
         f"{node_id} runs on other hardware than before: it is at {now}{was}. Until you accept that, it neither votes "

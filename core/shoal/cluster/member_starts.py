@@ -1,8 +1,9 @@
-"""Records the last process of each member, to detect when an old copy of a card is started.
+"""Records each member's latest process, to detect a member that starts from an old copy of its SD card.
 
-Each start of a data directory has a higher number than the one before (`next_boot`). If a member connects with a number
-that another of its processes has used, its data is an old copy. It then lacks entries that it has acknowledged and
-votes that it has cast. A quorum may depend on them, so the member takes no part in consensus until it is a learner.
+Every start from a data directory increments its boot number (`next_boot`). If a member connects with a boot number that
+one of its earlier processes already used, its data is an old copy. Such a member has lost entries that it acknowledged
+and votes that it cast. A quorum may have depended on those, so the member is excluded from consensus until it has been
+demoted to a learner.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class KnownProcess(msgspec.Struct, frozen=True):
-    """The last accepted process of a member, and the digests of its hardware."""
+    """The most recent process of a member that this node accepted, with hashes that identify its hardware."""
 
     node_id: str
     incarnation: bytes
@@ -36,10 +37,10 @@ class KnownProcess(msgspec.Struct, frozen=True):
 
 
 class StartsRecord(msgspec.Struct, frozen=True):
-    """The content of the file. `lives` holds the last process of each member.
+    """The content of `MEMBER_STARTS_FILE`. `lives` lists the latest process of each member.
 
-    `starts` lists this node's recent starts, and `forgot` is set if it has lost entries. `accepted` holds the digests
-    of the hardware on which an operator has accepted this node.
+    `starts` lists this node's recent starts. `forgot` is set if this node has lost log entries that it had
+    acknowledged. `accepted` lists the hashes of the hardware that an operator has approved for this node.
     """
 
     format: int = _FORMAT
@@ -50,7 +51,7 @@ class StartsRecord(msgspec.Struct, frozen=True):
 
 
 class MemberProcesses:
-    """The last process of each member."""
+    """Tracks the latest known process of each member."""
 
     def __init__(self) -> None:
         self._known: dict[str, KnownProcess] = {}
@@ -64,12 +65,12 @@ class MemberProcesses:
         self._known = {instance.node_id: instance for instance in lives[:MEMBERS_MAX]}
 
     def is_last(self, seen: PeerSeen) -> bool:
-        """Whether the peer is the last recorded process of its member."""
+        """Return whether the peer is the same process that was last recorded for its node id."""
         known = self._known.get(seen.hello.node_id)
         return known is not None and known.run == seen.hello.life.run != b""
 
     def objection(self, seen: PeerSeen) -> Refusal | None:
-        """A refusal if the peer's data is an old copy, otherwise None."""
+        """Return a refusal if the peer started from an old copy of its data directory, and otherwise None."""
         hello, known = seen.hello, self._known.get(seen.hello.node_id)
         instance = hello.life
         if known is None or known.incarnation != hello.incarnation or instance.boot == 0 or instance.forgot:
@@ -85,9 +86,9 @@ class MemberProcesses:
         )
 
     def has_moved(self, node_id: str, incarnation: bytes, now: Hardware) -> bool:
-        """Whether a member runs on other hardware than before and was not accepted there.
+        """Return whether a member has moved to different hardware without an operator's approval.
 
-        A member without known hardware, for instance in a container, may run anywhere.
+        A member whose hardware is unknown, for example in a container, may run anywhere.
         """
         known = self._known.get(node_id)
         if known is None or known.incarnation != incarnation or now.accepted:
@@ -95,11 +96,14 @@ class MemberProcesses:
         return bool(known.hardware and now.digests) and not set(known.hardware) & set(now.digests)
 
     def remember(self, seen: PeerSeen) -> bool:
-        """Record the process of an accepted hello. Returns whether there is something new to save."""
+        """Record the process that sent an accepted hello. Return whether the record changed and must be saved."""
         return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.life)
 
     def keep(self, node_id: str, incarnation: bytes, instance: ProcessInstance) -> bool:
-        """Record a process, and return whether there is something new to save. Without digests, keep the known ones."""
+        """Record a member's process, and return whether the record changed and must be saved.
+
+        If `instance` reports no hardware digests, the previously recorded digests are kept.
+        """
         before, hardware = self._known.get(node_id), instance.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:
             hardware = before.hardware
@@ -110,12 +114,15 @@ class MemberProcesses:
         return True
 
     def keep_only(self, node_ids: Sequence[str]) -> None:
-        """Forget all other nodes."""
+        """Drop the records of all nodes that are not in `node_ids`."""
         self._known = {node_id: instance for node_id, instance in self._known.items() if node_id in node_ids}
 
 
 def load_record(data_dir: Path) -> StartsRecord:
-    """The content of the file; an empty record if it is missing or damaged, which is logged. Blocks."""
+    """Load `MEMBER_STARTS_FILE`, or return an empty record if the file is missing or damaged.
+
+    Damage is logged. Blocks.
+    """
     path = data_dir / MEMBER_STARTS_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:
@@ -132,5 +139,5 @@ def load_record(data_dir: Path) -> StartsRecord:
 
 
 def save_record(data_dir: Path, record: StartsRecord) -> None:
-    """Write the file durably. Blocks. Raises OSError."""
+    """Write `record` durably to `MEMBER_STARTS_FILE`. Blocks. Raises OSError."""
     write_durably(data_dir / MEMBER_STARTS_FILE, msgspec.json.format(msgspec.json.encode(record)) + b"\n")

@@ -1,6 +1,6 @@
-"""The members of the cluster, the other nodes that it has discovered, and changes of the membership.
+"""Tracks the cluster's members and other discovered nodes, and changes the membership.
 
-A member is identified by its node id and its incarnation, which belongs to the data directory. A node with a new data
+A member is identified by its node id and its incarnation, which identifies its data directory. A node with a new data
 directory is therefore not a member: it has to be added again, first as a learner. The leader makes one change at a
 time.
 """
@@ -38,16 +38,19 @@ KNOWN_OF_EACH: Final = 3
 POLL_S: Final = 0.01
 """The polling interval during a leadership transfer."""
 SILENT_MS: Final = 30_000
-"""A node that is not a member connects every few seconds; after this silence it counts as gone."""
+"""A non-member is considered gone after being silent for this long. A running one connects every few seconds."""
 DISCOVERY_TIMEOUT_S: Final = 5.0
-"""How long to search for a node that is to be added."""
+"""How long `Membership.add` waits to discover the new node."""
 
 
 _log = logging.getLogger("shoal.cluster")
 
 
 class Membership:
-    """The members and the other discovered nodes. `place` holds the addresses of this node, once it listens."""
+    """The cluster's members and the other discovered nodes.
+
+    `place` contains this node's own addresses once the node is listening.
+    """
 
     def __init__(
         self,
@@ -76,11 +79,11 @@ class Membership:
         self.is_reported_removed: Callable[[], bool] = lambda: False
         """Whether the other members report that this node was removed."""
         self.waiting_member: Callable[[], str] = lambda: ""
-        """Returns a message about another member that waits to be accepted on other hardware, or an empty string."""
+        """Returns a message about a member that is waiting for approval of its new hardware, or "" if none is."""
         self.is_connected_from: Callable[[str], bool] = lambda _: False
-        """Whether a node has connected to this one, which shows that it runs."""
+        """Returns whether the given node has an incoming connection to this node, which proves that it is running."""
         self.mistaken: Mapping[str, str] = {}
-        """Advice for configured addresses at which no node can be reached, such as an HTTP port."""
+        """Maps each configured address that is not a peer address, such as an HTTP port, to advice for the user."""
 
     # -- members and other nodes ----------------------------------------------------------------
 
@@ -104,26 +107,29 @@ class Membership:
         return member is not None and member.incarnation == incarnation
 
     def has_forgotten(self, node_id: str) -> bool:
-        """Whether a node reports that it has lost acknowledged entries. If so, its acknowledgements do not count."""
+        """Return whether a node reports having lost entries that it acknowledged. Such a node's acks are ignored."""
         seen = self.discovered.get(node_id)
         return seen is not None and seen.hello.life.forgot
 
     def has_other_key(self, node_id: str, key_hash: bytes) -> bool:
-        """Whether a member has this node id, but another key."""
+        """Return whether a member named `node_id` exists and its key differs from `key_hash`."""
         member = self.find(node_id)
         return member is not None and not holds_key(member, key_hash)
 
     def _known(self) -> list[Member]:
-        """The members before and after the last change, since a member must learn of its own removal."""
+        """Return the members of both the latest and the committed configuration.
+
+        A member that is being removed is thus included, so that it can learn of its own removal.
+        """
         log = self._driver.core.log
         return [*log.configuration.members, *log.committed_configuration.members]
 
     def refusal(self, seen: PeerSeen) -> Refusal | None:
-        """Why a node may not connect as a peer, or None if it may.
+        """Return why a node must not connect as a peer, or None if it may connect.
 
-        A node that knows no members yet accepts every node with a certificate from its authority. A member may connect
-        with a new certified key, after which its former key is refused. A member that was down when a feature level was
-        confirmed is refused if its release does not support that level.
+        While this node knows no members, it accepts every node with a certificate from its CA. A member may connect
+        with a newly certified key, after which its old key is refused. A member whose release does not support the
+        cluster's feature level is refused, which can happen if the member was down when the level was raised.
         """
         log = self._driver.core.log
         node = (seen.hello.node_id, seen.hello.incarnation)
@@ -150,9 +156,9 @@ class Membership:
         return None
 
     def on_hello(self, seen: PeerSeen) -> bool:
-        """Record a node that has connected. Returns False if there are too many, or if its key is superseded.
+        """Record a node that has connected. Return False if too many nodes are known or its key is superseded.
 
-        A removed node may be added again with its former key, unless another node has its name now.
+        A removed node may be added again with its old key, unless another node now uses its node id.
         """
         node_id = seen.hello.node_id
         if is_retired(self.configuration, seen.key_hash) and self._has_better_key(node_id):
@@ -169,14 +175,14 @@ class Membership:
         return True
 
     def _has_better_key(self, node_id: str) -> bool:
-        """Whether a member has this name, or another node has connected with it and a key that was never replaced."""
+        """Return whether `node_id` belongs to a member, or to a discovered node whose key has not been retired."""
         seen = self.discovered.get(node_id)
         return self.find(node_id) is not None or (
             seen is not None and not is_retired(self.configuration, seen.key_hash)
         )
 
     def _warn_of(self, seen: PeerSeen) -> None:
-        """Log a warning, once for each key."""
+        """Log a warning about a connection that uses a replaced key. Repeats for the same key are not logged."""
         if seen.key_hash != self._warned_key:
             self._warned_key = seen.key_hash
             _log.warning(
@@ -188,10 +194,10 @@ class Membership:
             )
 
     def forget_gone(self) -> None:
-        """Forget removed members, and other nodes that have long been silent. Nodes that still run will reconnect."""
+        """Forget removed members and long-silent non-members. Any of them that are still running will reconnect."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        if known:  # nodes that form a new cluster send their hello only once
+        if known:  # not during bootstrap, when nodes send their hello only once
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}
             gone |= {
@@ -205,14 +211,17 @@ class Membership:
         self._former_members = known
 
     def where(self) -> Mapping[str, tuple[str, ...]]:
-        """The addresses of the nodes to stay connected to: the members or, if there are none, the discovered nodes."""
+        """Map each node that this node should stay connected to, to its addresses.
+
+        These nodes are the other members or, while there are no members, the discovered nodes.
+        """
         known = self._known()
         if not known:
             return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
     def _addresses_of(self, member: Member) -> tuple[str, ...]:
-        """The addresses to try, in order: the one that worked, those that the member announces, the configured ones."""
+        """Return a member's addresses in dialling order: last working, then announced, then from the configuration."""
         seen = self.discovered.get(member.node_id)
         now = (
             seen.addresses_to_try if seen is not None and seen.hello.incarnation == member.incarnation else ()
@@ -229,11 +238,11 @@ class Membership:
         return tuple(dict.fromkeys(address for each in addresses for address in each))[:KNOWN_MAX]
 
     def shared_addresses(self) -> list[str]:
-        """The addresses of further nodes that peers have sent to this node."""
+        """Return the addresses of other nodes that peers have shared in their hello messages."""
         return [address for seen in self.discovered.values() for address in seen.hello.known]
 
     def non_members(self) -> list[PeerSeen]:
-        """The discovered nodes that are not members with their current incarnation."""
+        """Return the discovered nodes whose node id and incarnation match no member."""
         known = {(member.node_id, member.incarnation) for member in self._known()}
         return [
             seen
@@ -252,7 +261,10 @@ class Membership:
         return self.reachable_voters() - self.configuration.quorum
 
     def running(self) -> list[str]:
-        """The voters that have connected to this node, and so are running, but that this node cannot connect to."""
+        """Return the voters that are evidently running but that this node cannot connect to.
+
+        A voter is evidently running if it has an incoming connection to this node.
+        """
         return [n for n in voters(self.configuration) if not self.alive(n) and self.is_connected_from(n)]
 
     # -- automatic changes -------------------------------------------------------------------------
@@ -274,7 +286,7 @@ class Membership:
                 yield membership.with_voter(configuration, member.node_id)
 
     def feature_levels(self) -> dict[str, int]:
-        """The highest feature level that each other member supports; 0 for one that has not connected."""
+        """Map each other member to the highest feature level that it supports, or to 0 if it has not connected."""
         return {m.node_id: self._level_of(m) for m in self.configuration.members if m.node_id != self.own_id}
 
     def _level_of(self, member: Member) -> int:
@@ -283,13 +295,16 @@ class Membership:
         return seen.hello.feature_level if seen is not None and current else 0
 
     def _lacks(self, member: Member) -> int:
-        """How many committed entries a member lacks; more than all of them if it has acknowledged none."""
+        """Return how many committed entries a member lacks.
+
+        If the member has acknowledged nothing yet, the result always exceeds `CAUGHT_UP_ENTRIES`.
+        """
         matched = self._driver.core.followers().get(member.node_id, (0, 0))[0]
         commit = self._driver.commit_index
         return commit - matched if matched > 0 else commit + CAUGHT_UP_ENTRIES + 1
 
     def _updated(self, member: Member) -> Member:
-        """The member with its current key and addresses."""
+        """Return `member` updated with the key and addresses that the node currently uses."""
         if member.node_id == self.own_id:
             key_hash, addresses, url = self.identity.key_hash, self.place.addresses, self.place.url
         else:
@@ -304,10 +319,10 @@ class Membership:
     # -- requested changes -------------------------------------------------------------------------
 
     async def add(self, node_id: str | None, address: str | None = None, role: str = "voter") -> str:
-        """Add an empty node as a learner, which becomes a voter when it has caught up. Returns its node id.
+        """Add an empty node as a learner, and return its node id. The learner is promoted once it has caught up.
 
-        A node that was wiped replaces its former member. Raises NotFound if it does not connect, AlreadyExists,
-        InvalidRequest, NoLeader, Unavailable, Timeout.
+        If the node is a member whose data was wiped, its old membership is removed first. Raises NotFound if the node
+        does not connect. Also raises AlreadyExists, InvalidRequest, NoLeader, Unavailable, Timeout.
         """
         self._changes.require_leader()
         check_place(node_id, address)
@@ -375,7 +390,7 @@ class Membership:
         return found
 
     async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
-        """Wait for a new hello: the last one may be from before the node was wiped."""
+        """Wait for a fresh hello from a node, because its previous hello may predate the wiping of its data."""
         node_id = seen.hello.node_id
         self.discovered.pop(node_id, None)
         try:
@@ -429,10 +444,11 @@ class Membership:
     # -- recovery without a quorum ----------------------------------------------------------------
 
     async def recover(self, node_id: str, cluster_id: str) -> None:
-        """Make this node the only voter, with the data that it has, after a majority of the boards was destroyed.
+        """Make this node the only voter, keeping its current data, after a majority of the boards was destroyed.
 
-        Events that only the lost nodes had are lost. Those nodes must never run again with their data. The operator
-        confirms this by typing `node_id` and `cluster_id`. Raises InvalidRequest, OSError, DiskFull.
+        Events that existed only on the other nodes are lost. Those nodes must never run again with their old data. The
+        operator confirms the recovery by typing this node's `node_id` and `cluster_id`. Raises InvalidRequest, OSError,
+        DiskFull.
         """
         own, cluster = self.own_id, self.identity.cluster_id
         if (node_id, cluster_id) != (own, cluster):
@@ -478,7 +494,7 @@ class Membership:
         await self._driver.become_sole_voter(self._random)
 
     def stats(self) -> dict[str, float]:
-        """Values for the metrics."""
+        """Return the membership metrics: connected peers, quorum margin and follower lag."""
         followers = self._driver.core.followers()
         commit = self._driver.commit_index
         others = [m.node_id for m in self.configuration.members if m.node_id != self.own_id]
@@ -506,8 +522,8 @@ def check_place(node_id: str | None, address: str | None) -> None:
 def check_joining(hello: Hello, member: Member | None, *, alive: bool, level: int) -> None:
     """Check that a node may be added to a cluster at feature level `level`.
 
-    `member` is the member with its node id, if any, and `alive` whether that one is connected. Raises AlreadyExists,
-    InvalidRequest.
+    `member` is the existing member with the same node id, if any, and `alive` is whether that member is connected.
+    Raises AlreadyExists, InvalidRequest.
     """
     node_id = hello.node_id
     if member is not None and member.incarnation == hello.incarnation:

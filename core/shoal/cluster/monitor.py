@@ -1,6 +1,7 @@
-"""Watches the cluster from one node: reachable members, quorum, removal of this node, and replication lag.
+"""Monitors the cluster from one node: reachable members, quorum, removal of this node, and replication lag.
 
-It checks once a second and reports changes to the log and to telemetry. `obstacle` says why requests cannot be served.
+The monitor checks once a second, and reports changes to the log and to telemetry. Its method `obstacle` explains why
+the node cannot serve requests.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from shoal.peers.hello import OLD_KEY, OLD_RELEASE, STRANGER
 from shoal.raft.membership import voters
 
 LAG_MS_MAX: Final = 5_000
-"""A node that is further behind refuses requests until it has caught up."""
+"""A node that lags by more than this refuses requests until it has caught up."""
 LONG_MS: Final = 60_000
 _RESTORED: Final = (
     ". If the lag does not shrink, its data is older than what it has acknowledged, for instance an old copy of its "
@@ -32,9 +33,9 @@ _log = logging.getLogger("shoal.cluster")
 class ClusterMonitor:
     """The state of the cluster as this node sees it.
 
-    `applied` returns the last index in the databases. The other functions return messages for the operator, which are
-    empty if all is well: `bootstrap_status` describes what a new cluster waits for, `conflict` which nodes share an
-    identity or run on other hardware, and `problem` why the other members do not accept this node.
+    `applied` returns the index of the last entry applied to the databases. Three callbacks return a message for the
+    operator, or "" if all is well. `bootstrap_status` says what a new cluster is waiting for. `conflict` says which
+    nodes share an identity or have changed hardware. `problem` says why the other members do not accept this node.
     """
 
     def __init__(
@@ -64,20 +65,23 @@ class ClusterMonitor:
         self._old_key_at: set[str] = set()
         self._old_release_at: set[str] = set()
         self._was_member = False
-        """Whether this node has been a member since the process started. A new node first reads older entries."""
+        """Whether this node has been a member at any time since the process started.
+
+        A new node first replays configurations that predate its joining, which must not be mistaken for a removal.
+        """
         self._logged_removed = False
         self._logged_waiting = ""
         self._logged_conflict = ""
         self._was_current = False
         self._target = (0, clock.monotonic_ms())
-        """The last known commit index, and when it was read."""
+        """The commit index that this node is catching up to, and the time when that index was sampled."""
         self._current_ms = clock.monotonic_ms()
-        """The last time at which this node had applied every committed entry."""
+        """The most recent time as of which this node has applied every committed entry."""
 
     # -- checks ----------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Check everything. Called once a second."""
+        """Run all of the monitor's checks. Called once a second."""
         own = self._driver.own
         self._was_member = self._was_member or self._members.is_member(own.node_id, own.incarnation)
         self._members.forget_gone()
@@ -144,7 +148,7 @@ class ClusterMonitor:
         _emit(event, alive=members.reachable_voters(), required=size)
 
     def _report_split_brain(self) -> None:
-        """Report a possible split brain: several nodes have data of this cluster but are not members."""
+        """Report a possible split brain if two or more non-members hold this cluster's data."""
         seen = (s.hello for s in self._members.non_members() if not s.hello.empty)
         outside = frozenset(hello.node_id for hello in seen if hello.node_id != self._members.own_id)
         own = self._driver.own
@@ -187,7 +191,7 @@ class ClusterMonitor:
         return self._driver.leader is None and bool(self._refused_by)
 
     def obstacle(self) -> Unavailable | None:
-        """Why this node cannot serve requests, and what to do about it; None if it can."""
+        """Return an error that says why this node cannot serve requests and what to do, or None if it can serve."""
         members = self._members
         if not members.configuration.members:
             return NoLeader(self._conflict() or self._why_not_joined())
@@ -218,7 +222,7 @@ class ClusterMonitor:
         return self._was_current
 
     def _why_not_joined(self) -> str:
-        """What a node that is not in a cluster waits for, and which configured addresses are wrong."""
+        """Describe what this node needs in order to join a cluster, and any configured addresses that are wrong."""
         advice = sorted(filter(None, self._members.mistaken.values()))
         return ". ".join([self._bootstrap_status() or self._waits(), *advice])
 
@@ -274,7 +278,7 @@ class ClusterMonitor:
         )
 
     def stats(self) -> dict[str, float]:
-        """Values for the metrics."""
+        """Return the Raft and membership metrics of this node."""
         core = self._driver.core
         return {
             "is_leader": float(self._driver.serves),

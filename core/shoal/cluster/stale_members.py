@@ -1,12 +1,13 @@
-"""Detects members whose data is an old copy, and members that run on other hardware than before.
+"""Detects members that start from an old copy of their data, and members that have moved to different hardware.
 
-An old copy of a card lacks entries that the member has acknowledged, and votes that it has cast. Every member remembers
-the last process of each other member, so it can refuse an older one. The refused member then announces in each hello
-that it has lost entries. It neither votes nor counts towards a quorum, and the leader makes it a learner. When it
-has received all committed entries, it can become a voter again.
+A member that starts from an old copy of its SD card has lost entries that it acknowledged and votes that it cast. Every
+member records the latest process of each other member, so it can recognise and refuse an older state. The refused
+member then announces in each hello message that it has lost entries. It neither votes nor counts towards a quorum, and
+the leader demotes it to a learner. Once it has received all committed entries, it can become a voter again.
 
-A member that runs on other hardware waits until an operator accepts it on any node. From then on the member announces
-the acceptance in each hello. Accepting therefore needs no leader, and members that are down learn of it later.
+A member on different hardware waits until an operator accepts the move, which can be done on any node. From then on,
+the member announces the acceptance in each hello. Accepting therefore needs no leader, and members that are down learn
+of the acceptance later.
 """
 
 from __future__ import annotations
@@ -50,14 +51,17 @@ from shoal.storage.disk.workers import run_job
 from shoal.system.hardware import digests
 
 GRACE_S: Final = 1.0
-"""A member does not vote for this long after it starts, unless all voters accept its hello sooner.
+"""After starting, a member does not vote for this long, unless all other voters accept its hello sooner.
 
-One of them may know that its data is an old copy.
+The delay gives any voter time to report that the member has started from an old copy of its data.
 """
 ALIVE_TICKS: Final = 2
-"""A process is alive if it still sends messages this long after another one has connected with the same identity."""
+"""How many ticks to wait before concluding that two processes with the same identity are both alive.
+
+The first process counts as alive if it still sends messages this long after the second process connected.
+"""
 ACCEPT_S: Final = 10.0
-"""How long to wait for a node to learn that it was accepted on other hardware."""
+"""How long `accept` waits for a member to learn that its move to different hardware was accepted."""
 POLL_S: Final = 0.05
 BUSY: Final = "busy"
 _TWO: Final = 2
@@ -66,7 +70,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class StaleMemberDetector:
-    """Checks whether this node or a peer has stale data. `instance` is what this node announces in its hello."""
+    """Detects stale data on this node or a peer. `instance` describes this process in outgoing hello messages."""
 
     def __init__(self, node: Node, members: Membership, transport: PeerTransport) -> None:
         self._node = node
@@ -87,12 +91,12 @@ class StaleMemberDetector:
         self._accepted: tuple[bytes, ...] = ()
         self._reported_by = ""
         self._later_boot: int | None = None
-        """The number of a later start that a peer has reported, until it is saved."""
+        """A newer boot number for this node that a peer has reported. Reset to None once the data loss is saved."""
         self._logged_error = ""
         self.instance = ProcessInstance(node.means.entropy(8))
 
     async def begin(self) -> None:
-        """Count this start durably, before any peer is contacted. Raises OSError."""
+        """Durably increment the boot number. Must run before any peer is contacted. Raises OSError."""
         helper, data_dir = self._node.helper, self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
         self._processes.restore(self._saved.lives)
@@ -108,7 +112,10 @@ class StaleMemberDetector:
         self.instance = msgspec.structs.replace(self.instance, boot=boot, starts=starts, forgot=forgot)
 
     def _check_hardware(self, serials: Sequence[str]) -> None:
-        """Wait for acceptance if this node is one of several members and its data was on another machine before."""
+        """Make this node wait for an operator's acceptance if its data directory last ran on different hardware.
+
+        This applies only to a member of a cluster with several members.
+        """
         own, self._accepted = self._driver.own, self._saved.accepted
         found = digests(serials, own.incarnation)
         self._update_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
@@ -125,10 +132,10 @@ class StaleMemberDetector:
     # -- peers -----------------------------------------------------------------------------------
 
     def objection(self, seen: PeerSeen) -> Refusal | None:
-        """Why a member may not take part now, or None if it may.
+        """Return why a connecting member must be refused for now, or None if it may take part.
 
-        With two voters an old copy is harmless. Both have acknowledged every committed entry, so the other voter has
-        it.
+        An old copy of the data is not refused in a cluster with two voters. There, both voters acknowledge every
+        committed entry, so the other voter still has all of them.
         """
         if not self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             return None
@@ -146,10 +153,10 @@ class StaleMemberDetector:
         return None
 
     def _objection_to_copy(self, seen: PeerSeen) -> Refusal | None:
-        """Two processes have one identity: refuse the second until the connections of the first have ended.
+        """Refuse a process while another process with the same identity is still connected.
 
-        If the first one still sends messages after a while, both are alive, and one of them runs on a copied card.
-        After a power cut the first one is silent, and its connections end soon.
+        If the first process keeps sending messages, both are alive, so one of them runs from a cloned SD card. If the
+        first process died in a power cut, it is silent and its connections soon time out.
         """
         instance, node_id = seen.hello.life, seen.hello.node_id
         other = self._transport.last_contact_of_duplicate(seen)
@@ -169,18 +176,18 @@ class StaleMemberDetector:
         return Refusal(COPIED, copies.conflict(), instance.boot)
 
     def conflict(self) -> str:
-        """A message for the operator about copied members and members on other hardware; empty if there are none."""
+        """Return a message for the operator about cloned members and members on different hardware, or ""."""
         found = {node_id: copies for node_id, copies in self._copies.items() if copies.addresses()}
         self._copies = found
         copied = next((copies.conflict() for copies in found.values()), "")
         return copied or self._own_hardware_message() or self.waiting_member()
 
     def waiting_member(self) -> str:
-        """A message for the operator about another member that waits to be accepted; empty if none does."""
+        """Return a message for the operator about a peer that awaits acceptance of its new hardware, or ""."""
         return self._hardware_changes.conflict()
 
     def on_hello(self, seen: PeerSeen) -> bool:
-        """Handle the hello of a node. False if it must not be treated as the member whose identity it has."""
+        """Handle a node's hello. Return False if the node must not be treated as the member that it claims to be."""
         own, accepts = self.instance.hardware, seen.hello.life.hardware.accepts
         was_accepted = not (own.accepted or set(accepts).isdisjoint(own.digests))
         if was_accepted and self._is_known(seen.hello.node_id):
@@ -195,12 +202,12 @@ class StaleMemberDetector:
         return True
 
     def may_process(self, sender: str, message: Message) -> bool:
-        """Whether a Raft message may be processed now.
+        """Return whether a Raft message may be processed now.
 
-        No message is processed while this node waits to be accepted on other hardware. Messages from a voter that has
-        lost entries are ignored until it is a learner. A node that has lost entries does not respond to members of an
-        earlier release, because they would count its responses. Vote requests that arrive before this node may vote are
-        deferred.
+        No message is processed while this node awaits acceptance of its new hardware. Vote requests are deferred during
+        the grace period after startup. If this node has lost entries, it ignores members that run an earlier release,
+        because they would count its responses towards a quorum. If a voter has lost entries, its messages are ignored
+        until it has been demoted to a learner.
         """
         if self.instance.hardware.waits:
             return False
@@ -215,7 +222,7 @@ class StaleMemberDetector:
     # -- this node -------------------------------------------------------------------------------
 
     def refused(self, node_id: str, refusal: Refusal) -> None:
-        """Handle a refusal by a peer.
+        """Handle a peer's refusal of a connection from this node.
 
         A report from one member is enough to conclude that this node has lost entries.
         """
@@ -224,7 +231,7 @@ class StaleMemberDetector:
         if refusal.reason == MOVED:
             self._wait()
             return
-        if refusal.reason == COPIED:  # the original has acknowledged more entries since the copy was made
+        if refusal.reason == COPIED:  # this node is a clone, and lacks what the original acknowledged since
             self._copied, self._copied_ms = refusal.detail, self._now_ms()
         if not self.instance.forgot:
             self._reported_by = node_id
@@ -236,7 +243,10 @@ class StaleMemberDetector:
         return self._members.find(node_id) is not None
 
     def _wait(self) -> None:
-        """A peer remembers this node on other hardware: wait for acceptance, and announce that to all peers."""
+        """Start waiting for an operator's acceptance, and tell all peers.
+
+        Called when a peer reports that this node used to run on different hardware.
+        """
         if not (self.instance.hardware.waits or self.instance.hardware.accepted):
             self._update_hardware(waits=True)
             self._update_vote_eligibility()
@@ -253,9 +263,10 @@ class StaleMemberDetector:
         self._transport.resend_hello()
 
     async def accept(self, node_id: str) -> None:
-        """Accept that a member runs on other hardware. Its former board must never run again with its data.
+        """Accept that a member has moved to different hardware.
 
-        This needs no leader and may be repeated. Raises InvalidRequest, Unavailable.
+        The member's previous board must never run again with the member's data. This call needs no leader and is
+        idempotent. Raises InvalidRequest, Unavailable.
         """
         try:
             async with asyncio.timeout(ACCEPT_S):
@@ -275,7 +286,7 @@ class StaleMemberDetector:
             self._update_hardware(accepts=())
 
     def _hardware_of(self, node_id: str) -> Hardware:
-        """The hardware of a member that waits or was accepted. Raises InvalidRequest for any other node."""
+        """Return the hardware of a member whose move is pending or accepted. Raises InvalidRequest for other nodes."""
         own = node_id == self._members.own_id
         seen = self._hardware_changes.find(node_id) or self._members.discovered.get(node_id)
         hardware = self.instance.hardware if own else Hardware() if seen is None else seen.hello.life.hardware
@@ -288,18 +299,18 @@ class StaleMemberDetector:
         return hardware
 
     async def _record_data_loss(self) -> None:
-        """Persist that this node has lost entries, and announce that to all peers."""
+        """Durably record that this node has lost acknowledged entries, and tell all peers."""
         data_dir, helper = self._node.config.data_dir, self._node.helper
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
-        self._record_start(boot, (), forgot=True)  # the earlier starts belong to the original
+        self._record_start(boot, (), forgot=True)  # drop the earlier starts: they were the original card's
         await self._save(forgot=True)
         self._later_boot = None
         _log.error("%s", self.problem())
         self._transport.resend_hello()
 
     async def _clear_data_loss(self) -> None:
-        """Take part normally again, once this node is a learner and has caught up with the commit index."""
+        """Clear this node's data-loss flag once the node is a learner and has caught up with the commit index."""
         index = await self._driver.read_index(confirmed=True)
         if self._driver.commit_index < index or not self._may_rejoin():
             return
@@ -311,13 +322,16 @@ class StaleMemberDetector:
         self._transport.resend_hello()
 
     def _may_rejoin(self) -> bool:
-        """Whether no quorum depends on the lost entries, because this node is not a voter or is the only one."""
+        """Return whether this node may clear its data-loss flag, because it is a non-voter or the only voter.
+
+        In both cases, no quorum depends on the entries that this node lost.
+        """
         log, own_id = self._driver.core.log, self._members.own_id
         known = (log.configuration, log.committed_configuration)
         return self._driver.core.is_alone or all(own_id not in voters(each) for each in known)
 
     def problem(self) -> str:
-        """Why this node accepts no requests, or an empty string if it accepts them."""
+        """Return why this node refuses requests, or "" if it accepts them."""
         if self._copied and self._now_ms() - self._copied_ms < SILENT_MS:
             return self._copied
         if self.instance.hardware.waits or not self.instance.forgot:
@@ -329,7 +343,7 @@ class StaleMemberDetector:
         )
 
     def _own_hardware_message(self) -> str:
-        """Why this node waits to be accepted; empty if it does not."""
+        """Return a message that this node awaits acceptance of its new hardware, or "" if it is not waiting."""
         if not self.instance.hardware.waits:
             return ""
         own = self._members.find(self._members.own_id)
@@ -357,7 +371,7 @@ class StaleMemberDetector:
             self._start(partial(self._save, forgot=self.instance.forgot))
 
     def _update_vote_eligibility(self) -> None:
-        """Decide whether this node may vote now."""
+        """Decide whether this node may vote now, and tell the Raft core."""
         core = self._driver.core
         others = [n for n in voters(self._members.configuration) if n != self._members.own_id]
         if not self._grace_over and all(map(self._members.alive, others)):
@@ -366,14 +380,14 @@ class StaleMemberDetector:
         core.abstains = not core.is_alone and (forgot or self.instance.hardware.waits or not self._grace_over)
 
     def _end_grace_period(self) -> None:
-        """Allow this node to vote, now that every peer has had time to refuse it."""
+        """End the startup grace period, in which peers could report stale data, and process deferred vote requests."""
         self._grace_over = True
         self._update_vote_eligibility()
         while self._deferred_votes:
             self._driver.receive(*self._deferred_votes.popitem())
 
     def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
-        """Start a task unless one is running. A task that could not run is started again by a later `tick`."""
+        """Run `work` as a task, unless another task is running. Skipped work is started again by a later `tick`."""
         if self._work is None or self._work.done():
             self._work = asyncio.get_running_loop().create_task(self._try(work))
 

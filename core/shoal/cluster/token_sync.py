@@ -1,8 +1,9 @@
-"""Synchronises the access tokens in `tokens.json` of all nodes of a cluster.
+"""Synchronises the access tokens in `tokens.json` across all nodes of a cluster.
 
-`shoal tokens` changes the file of one node, whether that node runs or not. The node proposes the change to the
-replicated log, and every node writes the result to its own file and notifies the others. A witness does
-not apply the log, so it asks the leader. Requests are checked against the file alone, which works without a leader.
+`shoal tokens` edits the file on one node, whether or not that node is running. The node proposes the change to the
+replicated log. Every node then writes the result to its own file and notifies the other nodes. A witness does not apply
+the log, so it obtains the tokens from the leader. HTTP requests are authenticated against the local file only, so
+authentication works without a leader.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.security.tokens import Shared, Token, TokenFile
 
 POLL_S: Final = 1.0
-"""Interval at which the file is checked for changes."""
+"""How often `tokens.json` is checked for changes."""
 RESPONSE_TIMEOUT_S: Final = 5.0
 """The timeout for a response from the leader."""
 
@@ -32,10 +33,10 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
-    """Announces that the sender's file contains the tokens as of entry `index`.
+    """Announces that the sender's `tokens.json` reflects the log up to entry `index`.
 
-    `told` is the index of the last tokens that the leader sent to the sender. It is None if the sender applies the log
-    itself.
+    A sender that does not apply the log, such as a witness, sets `told` to the log index of the last `TokensReport`
+    that it received. Any other sender sets `told` to None.
     """
 
     index: int
@@ -43,7 +44,7 @@ class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
 
 
 class TokensReport(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
-    """The tokens of the cluster, for a node that does not apply the log."""
+    """The cluster's tokens, which the leader sends to a node that does not apply the log."""
 
     shared: SharedTokens
 
@@ -54,7 +55,7 @@ Send = Callable[[str, Any], bool]
 
 
 class TokenSync:
-    """Synchronises the tokens of this node. `send` sends a message to a member, and returns False if it cannot."""
+    """Synchronises this node's tokens. `send` sends a message to a member, and returns False on failure."""
 
     def __init__(self, node: Node, send: Send) -> None:
         self._node = node
@@ -70,7 +71,7 @@ class TokenSync:
     # -- messages --------------------------------------------------------------------------------
 
     def receive(self, sender: str, message: TokenMessage) -> None:
-        """Handle a message of another member."""
+        """Handle a token synchronisation message from another member."""
         if isinstance(message, TokensAt):
             self._others[sender] = message
         elif message.shared.index > self._from_leader.index:
@@ -78,13 +79,13 @@ class TokenSync:
         self._woken.set()
 
     def lost(self, node_id: str) -> None:
-        """The connection to a node broke and may have lost the last message, so send that message again later."""
+        """Arrange to resend the last announcement to a node, because a broken connection may have lost it."""
         self._sent.pop(node_id, None)
 
     # -- this node's file -----------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Synchronise until cancelled. A lasting error is logged once."""
+        """Synchronise the tokens until cancelled. A persistent error is logged only once."""
         while True:
             self._woken.clear()
             try:
@@ -106,12 +107,13 @@ class TokenSync:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
         level = self._node.driver.core.log.committed_configuration.feature_level
-        if level < SHARED_SINCE and not self._record.shared:  # after a start the level is not known at once
+        if level < SHARED_SINCE and not self._record.shared:  # the level may read too low just after startup
             await self._share(_remember)
             return
         shared = await self._agreed(self._record.index)
         waits_for, found = self._behind(shared.index), None
-        # With a lower index, the log is still being replayed or the leader has not sent the tokens yet.
+        # Skip the merge if the cluster's tokens are older than the file: the log is still being replayed, or the leader
+        # has not sent the tokens yet.
         if shared.index >= self._record.index:
             found = await self._share(lambda held, before: merge(held, before, shared, waits_for))
         self._announce(self._record, shared)
@@ -119,7 +121,10 @@ class TokenSync:
             await self._propose(found, shared)
 
     def _load(self) -> TokenRecord:
-        """Load the record of earlier tokens; a new one if it belongs to other data. Blocks. Raises ConfigError."""
+        """Load the record of previously seen tokens, or create a new record if there is none for this incarnation.
+
+        Blocks. Raises ConfigError.
+        """
         incarnation, data_dir = self._node.driver.own.incarnation.hex(), self._node.config.data_dir
         record = load_record(data_dir)
         if record is None or record.incarnation != incarnation:
@@ -137,10 +142,10 @@ class TokenSync:
         return self._node.driver.core.stateless
 
     async def _agreed(self, index: int) -> SharedTokens:
-        """The tokens of the cluster. If they are newer than entry `index`, they are the newest ones.
+        """Return the cluster's tokens.
 
-        While a node catches up, the entries that it has applied may contain a token that was revoked later. Raises
-        NoLeader, Timeout.
+        If the tokens changed after entry `index`, first catch up with the leader. Otherwise, a node that is still
+        replaying the log could return a token that a later entry revokes. Raises NoLeader, Timeout.
         """
         if self._stateless:
             return self._from_leader
@@ -153,7 +158,7 @@ class TokenSync:
         return self._node.shared_tokens
 
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
-        """Propose the changes that were made on this node. Raises ShoalError."""
+        """Propose the token changes that were made in this node's file. Raises ShoalError."""
         made = fitting(shared.tokens, found.made)
         if made or found.revoked:
             await self._submit(ChangeTokens(made, list(found.revoked)))
@@ -163,7 +168,8 @@ class TokenSync:
     async def _submit(self, command: ChangeTokens) -> None:
         submit = partial(self._node.sequencer.submit, command, len(msgspec.msgpack.encode(command)))
         if self._stateless:
-            # The result comes with the applied entry. A witness applies none, and gets the tokens from the leader.
+            # Ignore the timeout: a witness applies no entries, so it never sees a result. The leader sends it the
+            # tokens.
             with suppress(Timeout):
                 await submit(timeout_ms=round(POLL_S * 1_000))
             return
@@ -179,14 +185,14 @@ class TokenSync:
         return [member.node_id for member in members if member.node_id != own]
 
     def _behind(self, index: int) -> tuple[str, ...]:
-        """The members that have not yet announced a file as of entry `index` or later."""
+        """Return the members that have not yet announced that their token file reflects entry `index`."""
         if index == 0:
             return ()
         current = {node_id for node_id, message in self._others.items() if message.index >= index}
         return tuple(sorted(node_id for node_id in self._others_ids() if node_id not in current))
 
     def _announce(self, record: TokenRecord, shared: SharedTokens) -> None:
-        """Announce the state of this node's file.
+        """Tell the other members which log index this node's token file reflects.
 
         The leader also sends the tokens to nodes that do not apply the log.
         """
@@ -200,6 +206,9 @@ class TokenSync:
 
 
 def _remember(held: Sequence[Token] | None, before: TokenRecord) -> Shared:
-    """Remember the tokens of this node before the cluster shares them, so that a revoked one stays revoked."""
+    """Record the ids of this node's tokens while the cluster does not share tokens yet.
+
+    The record ensures that a token revoked in that period stays revoked once sharing begins.
+    """
     seen = dict.fromkeys((*before.seen, *(token.id for token in held or ())))
     return Shared(None, msgspec.structs.replace(before, seen=tuple(seen)))

@@ -21,12 +21,12 @@ def cluster_view(
     conflict: str,
     status: str,
 ) -> dict[str, Any]:
-    """The members, the quorum, and the state of this node.
+    """Return the members, the quorum and this node's state, as the body of `GET /v1/cluster`.
 
     `non_members` are the discovered nodes that are not members. Only the leader knows `match_index` and `lag` (in
     entries); they are null on other nodes. `margin` is how many more voters may fail while writes still work; it is
-    negative without a quorum. `conflict` describes other nodes with the identity of this one, and `status` what is
-    wrong with this node; both are empty if all is well.
+    negative without a quorum. `conflict` describes other nodes that share this node's identity, and `status` describes
+    what is wrong with this node. Both are empty if all is well.
     """
     members = core.configuration.members
     voters = [member for member in members if member.voter]

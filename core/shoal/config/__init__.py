@@ -1,10 +1,11 @@
 """Builds the configuration from the command line, environment variables and a TOML file, in this order of precedence.
 
-`CONFIGURATION` lists all keys. The parser, `shoald --help` and the manual are made from it. A key `a.b` is `b` in the
-TOML table `[a]`, the environment variable `SHOAL_A_B` and, if it has an `option`, a command line option.
+`CONFIGURATION` lists all keys, and is the source for the parser, `shoald --help` and the manual. A key `a.b` can be set
+as `b` in the TOML table `[a]`, or as the environment variable `SHOAL_A_B`. A key that defines `option` can also be set
+on the command line.
 
-An empty environment variable counts as not set. Unknown `SHOAL_...` variables cause a warning and no error, because
-Kubernetes sets some by itself for a service named shoal.
+An empty environment variable counts as not set. An unknown `SHOAL_...` variable causes only a warning, because
+Kubernetes sets such variables automatically for a service named shoal.
 """
 
 from __future__ import annotations
@@ -61,9 +62,9 @@ __all__ = (
 )
 
 CLUSTER_BODY_BYTES: Final = 24 * 1024 * 1024
-"""Maximum request body in a cluster: an append must fit into one frame between nodes, with its metadata."""
+"""The maximum request body size in a cluster. An append and its metadata must fit into one frame between nodes."""
 CONFIG_FILE_VARIABLE: Final = "SHOAL_CONFIG"
-"""Path of the TOML file, like `--config`. The caller reads the file."""
+"""The environment variable that names the TOML file, like `--config`. The caller of `load` reads the file."""
 
 _DAY_MS: Final = 86_400_000
 _STORE_NAME: Final = r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}"
@@ -75,7 +76,7 @@ def valid_store_name(name: str) -> bool:
 
 
 class Key(msgspec.Struct, frozen=True):
-    """A key of the configuration. `convert` checks its value, and `doc` is its text in the manual."""
+    """A configuration key. `convert` validates the key's value, and `doc` is the key's description in the manual."""
 
     path: str
     convert: Converter
@@ -86,7 +87,7 @@ class Key(msgspec.Struct, frozen=True):
 
     @property
     def variable(self) -> str:
-        """The name of its environment variable."""
+        """The name of the key's environment variable."""
         return "SHOAL_" + self.path.replace(".", "_").upper()
 
     @property
@@ -100,7 +101,7 @@ class Key(msgspec.Struct, frozen=True):
         return value
 
     def from_text(self, text: str) -> Any:
-        """Convert the text of an option or environment variable to a TOML type. Commas separate the items of a list."""
+        """Convert the string from an option or environment variable to a TOML value. Lists are comma-separated."""
         if self.metavar == "N":
             return int(text) if re.fullmatch(r"-?[0-9]{1,20}", text.strip()) else text
         if isinstance(self.default, tuple):
@@ -285,10 +286,10 @@ Values = dict[str, Any]
 
 
 def load(argv_values: Mapping[str, Any], environ: Mapping[str, str], toml_text: str | None) -> Config:
-    """Build and check the configuration. Raises ConfigError, which names the key that is wrong.
+    """Build and validate the configuration. Raises ConfigError, which names the invalid key.
 
-    The keys of `argv_values` are paths (`data_dir`, `storage.commit_rows`) or nested (`{"storage": {...}}`), and None
-    means not given. Its values are texts, as in the environment, or already have the right type.
+    `argv_values` may use dotted keys (`storage.commit_rows`) or nested mappings (`{"storage": {...}}`). Each value is
+    either a string, as in the environment, or already of the right type. None means that the option was not given.
     """
     table = parse_toml(toml_text)
     tables = table.pop("stores", [])
@@ -400,7 +401,7 @@ def _build(values: Values, stores: tuple[StoreConfig, ...]) -> Config:
 
 
 def _check(config: Config) -> Config:
-    """Check rules that concern several keys."""
+    """Check the constraints that involve more than one key."""
     http, discovery, limits = config.http, config.discovery, config.limits
     in_cluster = config.mode == "cluster"
     secrets = [secret for secret in (discovery.secret, discovery.secret_file) if secret is not None]

@@ -19,7 +19,10 @@ _TOML_HINTS: Final = {
 
 
 def parse_toml(toml_text: str | None) -> dict[str, Any]:
-    """The values in the file; empty without a file. Raises ConfigError, which says where the syntax error is."""
+    """Parse the configuration file's text, or return an empty dict if there is no file.
+
+    Raises ConfigError with the location of any syntax error.
+    """
     if toml_text is None:
         return {}
     import tomllib
@@ -33,7 +36,10 @@ def parse_toml(toml_text: str | None) -> dict[str, Any]:
 
 
 def _mistake(toml_text: str, reason: str) -> str:
-    """Line, column and reason of a syntax error, with a hint if the character there is easily mistaken for another."""
+    """Describe a TOML syntax error by line, column and reason.
+
+    A hint is added for common mistakes, such as a character that only looks like the expected character.
+    """
     cause, _, place = reason.partition(" (at ")
     at = re.match(r"line (\d+), column (\d+)", place)
     if at is None:
@@ -50,7 +56,7 @@ def one_line(text: str) -> str:
 
 
 def whole(low: int, high: int) -> Converter:
-    """An integer from `low` to `high`."""
+    """Return a converter that accepts an integer from `low` to `high`."""
 
     def convert(value: Any) -> int:
         if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
@@ -61,7 +67,7 @@ def whole(low: int, high: int) -> Converter:
 
 
 def to_boolean(value: Any) -> bool:
-    """`true` or `false`, as a TOML value or as text."""
+    """Convert `true` or `false`, given as a TOML boolean or as a string."""
     text = str(value).strip().lower()
     if text not in {"true", "false"}:
         raise ValueError("write true or false")
@@ -69,7 +75,7 @@ def to_boolean(value: Any) -> bool:
 
 
 def to_text(value: Any) -> str:
-    """A text on one line, without the spaces around it."""
+    """Validate a non-empty, single-line string, and strip the surrounding spaces."""
     if isinstance(value, str) and any("\ud800" <= char <= "\udfff" for char in value):
         raise ValueError("write it in UTF-8")
     if not isinstance(value, str) or not value.strip() or not value.isprintable() or len(value) > 4096:
@@ -78,7 +84,7 @@ def to_text(value: Any) -> str:
 
 
 def matching(pattern: str, advice: str) -> Converter:
-    """A text that matches the whole pattern. `advice` tells the user what to write."""
+    """Return a converter that accepts strings which fully match `pattern`. `advice` goes into the error message."""
 
     def convert(value: Any) -> str:
         text = to_text(value)
@@ -90,7 +96,7 @@ def matching(pattern: str, advice: str) -> Converter:
 
 
 def to_path(value: Any) -> Path:
-    """A file system path."""
+    """Convert a value to a file system path."""
     text = to_text(str(value) if isinstance(value, Path) else value)
     if text.startswith("~"):
         raise ValueError("write the path without '~', which only a shell expands")
@@ -98,14 +104,14 @@ def to_path(value: Any) -> Path:
 
 
 def to_address(value: Any) -> str:
-    """HOST:PORT."""
+    """Validate an address of the form HOST:PORT."""
     text = to_text(value)
     split_address(text)
     return text
 
 
 def to_reachable(value: Any) -> str:
-    """HOST:PORT to which other machines can connect."""
+    """Validate a HOST:PORT address that other machines can connect to: no wildcard host and no port 0."""
     text = to_address(value)
     host, port = split_address(text)
     if port == 0 or host in {"0.0.0.0", "::"}:  # noqa: S104 - refused
@@ -114,7 +120,7 @@ def to_reachable(value: Any) -> str:
 
 
 def to_origin(value: Any) -> str:
-    """The origin of a web page, in the form that browsers send."""
+    """Validate a web origin, and normalise it to the form that browsers send."""
     text = to_text(value).lower()
     if re.fullmatch(r"https?://([a-z0-9_.-]+|\[[0-9a-f:.]+\])(:[0-9]{1,5})?", text) is None:
         raise ValueError("write a page's origin without a path, such as https://dashboard.example")
@@ -123,7 +129,7 @@ def to_origin(value: Any) -> str:
 
 
 def choice(*choices: str) -> Converter:
-    """One of these words."""
+    """Return a converter that accepts only the strings in `choices`."""
 
     def convert(value: Any) -> str:
         if value not in choices:
@@ -134,7 +140,10 @@ def choice(*choices: str) -> Converter:
 
 
 def several(item: Converter) -> Converter:
-    """A list, or a single item. `none` stands for the empty list."""
+    """Return a converter that applies `item` to each element of a list, or to a single value.
+
+    The word `none` stands for the empty list.
+    """
 
     def convert(value: Any) -> tuple[Any, ...]:
         values = list(value) if isinstance(value, list | tuple) else [value]

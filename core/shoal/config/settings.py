@@ -26,7 +26,7 @@ class StoreConfig(msgspec.Struct, frozen=True):
 
 
 class StoreSettings(msgspec.Struct, frozen=True):
-    """The settings of a store, with the node's values where it has none of its own."""
+    """The effective settings of a store, in which unset values have been filled in from the node's settings."""
 
     name: str
     data_dir: Path
@@ -66,7 +66,7 @@ class HttpConfig(msgspec.Struct, frozen=True):
 
 
 class DiscoveryConfig(msgspec.Struct, frozen=True):
-    """How nodes find each other. Without `methods` they use only seeds and known addresses."""
+    """How nodes find each other. If `methods` is empty, nodes use only seeds and addresses that they already know."""
 
     methods: tuple[str, ...] = ("multicast",)
     port: int = 45892
@@ -78,7 +78,7 @@ class DiscoveryConfig(msgspec.Struct, frozen=True):
     device_port: int = 4593
 
     def __repr__(self) -> str:
-        """Leave out the secret, since this text may be logged."""
+        """Return a representation without the secret, because it may be logged."""
         hidden = None if self.secret is None else "***"
         return f"DiscoveryConfig({self.methods}, {self.multicast_addr}:{self.port}, secret={hidden})"
 
@@ -112,7 +112,7 @@ class Config(msgspec.Struct, frozen=True):
     agent_socket: Path | None = None
 
     def store(self, name: str) -> StoreSettings:
-        """The settings of a store, which need not be in the configuration."""
+        """Return the effective settings of the store `name`, even if the configuration does not list that store."""
         own = next((store for store in self.stores if store.name == name), StoreConfig(name))
         return StoreSettings(
             name=name,
@@ -124,9 +124,9 @@ class Config(msgspec.Struct, frozen=True):
 
     @property
     def begins_with(self) -> int:
-        """How many nodes form a new cluster, this one included; 0 if it waits to be added to an existing one.
+        """The number of nodes, including this node, that form a new cluster, or 0 if this node waits to be added.
 
-        A node with seeds or a join token belongs to an existing cluster, so by default it never forms another one.
+        A node with seeds or a join token is meant to join an existing cluster, so its default is 0.
         """
         if self.bootstrap_expect is not None:
             return self.bootstrap_expect

@@ -1,7 +1,8 @@
 """Runs the Raft core: connects it to the journal, the other members and the clock.
 
-The core specifies the work and its order (`shoal.raft.messages.Ready`). The driver does it on the event loop, and
-writes the journal on another thread. A standalone node uses the same code, as a group of one voter that sends nothing.
+The core specifies the work and its order (`shoal.raft.messages.Ready`). The driver performs that work on the event
+loop, except that it writes the journal on another thread. A standalone node uses the same code, as a group of one voter
+that sends no messages.
 """
 
 from __future__ import annotations
@@ -37,9 +38,15 @@ from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
 
 TURNS_FOR_MORE = 3
-"""How many loop iterations to wait after a commit for new entries, which would carry the commit index anyway."""
+"""How many event loop iterations to wait before announcing a new commit index in a separate message.
+
+If new entries are proposed meanwhile, they carry the commit index and the separate message is not needed.
+"""
 FULL_TRANSFER_INTERVAL_MS = 30_000
-"""The pause between leadership transfers caused by a full disk. Nodes that are all full would otherwise loop."""
+"""The minimum interval between leadership transfers caused by a full disk.
+
+Without it, nodes whose disks are all full would pass the leadership around continuously.
+"""
 RETRY_FULL_S = 1.0
 """Pause before a write that failed on a full disk is tried again."""
 SAMPLES: Final = 64
@@ -48,11 +55,12 @@ FIRST_MS: Final = 1_000
 
 
 class RaftDriver:
-    """Proposes, replicates and delivers entries. It implements shoal.store.common.ports.Consensus.
+    """Proposes, replicates and delivers entries. Implements shoal.store.common.ports.Consensus.
 
-    `take` gets the committed entries in order, except for this node's own commands, whose `done` gets a `Proposed`.
-    `changed` is called when the role, leader or configuration may have changed, and `failed` when the log can no longer
-    be trusted. Messages for which `accepts` returns False are dropped, as if the network had lost them.
+    `take` is called with the committed entries, in order. Entries that this node proposed are the exception: their
+    `done` callback is called with a `Proposed` instead. `changed` is called when the role, leader or configuration may
+    have changed. `failed` is called when the log can no longer be trusted. Messages for which `accepts` returns False
+    are dropped, as if the network had lost them.
     """
 
     def __init__(
@@ -90,7 +98,7 @@ class RaftDriver:
         self._announcing = False
         self._next_full_transfer_ms = -NEVER_MS
         self._is_replacing_core = False
-        """While set, the work of the current core is no longer carried out."""
+        """True while `become_sole_voter` replaces the Raft core. The old core's pending work is then not performed."""
         self._seen: tuple[Role, str | None, int, bool] | None = None
         self._left: asyncio.Future[None] | None = None
         self.disk_full = False
@@ -100,7 +108,7 @@ class RaftDriver:
 
     @property
     def role(self) -> str:
-        """The Raft role of this node, or "witness" or "learner" if the configuration makes it one."""
+        """This node's Raft role, or "witness" or "learner" if the configuration assigns the node one of those roles."""
         if self.core.is_witness:
             return "witness"
         member = next((m for m in self.core.configuration.members if m.node_id == self.own.node_id), None)
@@ -115,7 +123,7 @@ class RaftDriver:
 
     @property
     def commit_index(self) -> int:
-        """The last entry that this node knows to be committed."""
+        """The index of the last entry that this node knows to be committed."""
         return self.core.log.commit
 
     @property
@@ -160,7 +168,10 @@ class RaftDriver:
     # -- messages --------------------------------------------------------------------------------
 
     def receive(self, node_id: str, message: Message) -> None:
-        """Process a message from an authenticated member. The work is batched per loop iteration."""
+        """Pass a message from an authenticated member to the Raft core.
+
+        The resulting work is performed in one batch per event loop iteration.
+        """
         if not self.accepts(message):
             return
         try:
@@ -187,9 +198,9 @@ class RaftDriver:
     # -- reads -----------------------------------------------------------------------------------
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """The index that must be applied before a read. Reads in the same loop iteration share a request.
+        """Return the log index that must be applied before a read is served (Raft's ReadIndex).
 
-        Raises NoLeader if no leader can respond now.
+        Reads in the same event loop iteration share one request. Raises NoLeader if no leader can respond now.
         """
         index = await self._reads.add(confirmed=confirmed)
         if index < 0:
@@ -229,7 +240,10 @@ class RaftDriver:
         return chosen
 
     def transfer_if_full(self) -> bool:
-        """Transfer leadership because the disk is full, unless that was done recently. Returns whether it started."""
+        """Start a leadership transfer because the disk is full, and return whether the transfer started.
+
+        At most one such transfer starts per `FULL_TRANSFER_INTERVAL_MS`.
+        """
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_full_transfer_ms:
             return False
@@ -241,7 +255,7 @@ class RaftDriver:
         return True
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Before a shutdown, hand leadership to another member if this node leads and there is one."""
+        """Transfer leadership before a shutdown, if this node is the leader and another member can take over."""
         try:
             self.transfer(None)
         except (NoLeader, ChangeRefused):
@@ -254,11 +268,11 @@ class RaftDriver:
     # -- carrying out the core's work ------------------------------------------------------------
 
     def start(self) -> None:
-        """Carry out the first work, and start the timer."""
+        """Process the Raft core's initial `Ready`, and start the timer."""
         self._process_ready()
 
     async def begin_group(self, members: Sequence[Member], random: RandomSource) -> None:
-        """Write the first configuration, unless the log has entries by now. Raises OSError, DiskFull."""
+        """Write a new cluster's first configuration, unless the log already has entries. Raises OSError, DiskFull."""
         done: asyncio.Future[object] = self._loop.create_future()
         self._worker.submit(partial(begin_log, self._log, members), partial(resolve, done))
         outcome = await done
@@ -273,9 +287,9 @@ class RaftDriver:
             self._process_ready()
 
     async def become_sole_voter(self, random: RandomSource) -> None:
-        """Continue as the only voter with the entries of this log, after a quorum was lost permanently.
+        """Make this node the only voter, keeping its current log, after the quorum was permanently lost.
 
-        Committed entries that this log lacks are lost, so a new history begins. Raises OSError, DiskFull.
+        Committed entries that are missing from this log are lost, so a new history begins. Raises OSError, DiskFull.
         """
         self._is_replacing_core = True
         before = self.core
@@ -294,7 +308,10 @@ class RaftDriver:
         self._process_ready()
 
     def _write_sole_voter(self, term: int, handed: int, random_bytes: bytes) -> LogStart:
-        """Runs on the journal's thread, after all writes that the old core had requested."""
+        """Write the single-voter configuration, and return the log state for the new Raft core.
+
+        Runs on the journal's thread, after all writes that the old core requested.
+        """
         write_sole_voter(self._log, self.own, term, random_bytes)
         return read_start(self._log, handed)
 
@@ -329,7 +346,7 @@ class RaftDriver:
             self.changed()
 
     def _announce_commit(self, turns: int) -> None:
-        if turns:  # callers get their results meanwhile, and their next entries carry the commit index
+        if turns:  # wait: callers may propose new entries, which would carry the commit index
             self._loop.call_soon(self._announce_commit, turns - 1)
             return
         self._announcing = False
@@ -397,7 +414,7 @@ class RaftDriver:
     def _set_timer(self) -> None:
         due_ms = self.core.deadline_ms()
         if due_ms >= self._timer_ms:
-            return  # the timer that is set checks the deadline again when it fires
+            return  # the existing timer fires no later, and checks the deadline again
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -410,7 +427,8 @@ class RaftDriver:
         self._timer, self._timer_ms = None, NEVER_MS
         now_ms = self._clock.monotonic_ms()
         self._reader.release_if_idle()
-        # Update the timeout here, because heartbeats keep postponing a follower's deadline.
+        # Update the election timeout on every timer expiry, because a follower that receives heartbeats never reaches
+        # its deadline.
         self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
             self.core.handle_deadline(now_ms)
@@ -422,7 +440,7 @@ class RaftDriver:
 
 
 class ResponseTime:
-    """Derives the election timeout that this member needs from its sync and round-trip times, in milliseconds."""
+    """Derives this member's election timeout from its journal sync times and network round-trip times."""
 
     def __init__(self) -> None:
         self._syncs: deque[float] = deque(maxlen=SAMPLES)
@@ -435,7 +453,10 @@ class ResponseTime:
 
     @property
     def election_timeout_ms(self) -> int:
-        """Ten times the round trip or the second slowest sync, whichever is longer. A single stall does not count."""
+        """Ten times the longer of the round-trip time and the second-slowest recent journal sync.
+
+        The slowest sync is ignored, so that a single stall does not raise the timeout.
+        """
         if not self._syncs:
             return FIRST_MS
         return round(FACTOR * max(_usual_worst(self._syncs), self.trip_ms))

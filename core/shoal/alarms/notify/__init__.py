@@ -1,4 +1,4 @@
 """Delivers the notifications of alarms by webhook, MQTT and mail.
 
-`outbox` decides when to retry, and the module of a protocol is imported only when it is needed.
+`outbox` decides when to retry. Each protocol's module is imported on first use.
 """

@@ -1,4 +1,4 @@
-"""What every protocol needs for one delivery attempt: its limits, its outcome and the TLS context."""
+"""The parts of a delivery attempt that all protocols share: limits, the outcome and the TLS context."""
 
 from __future__ import annotations
 
@@ -15,14 +15,15 @@ TOO_LATE: Final = "the server did not respond in time"
 
 
 class Outcome(NamedTuple):
-    """The result of an attempt.
+    """The result of one attempt to deliver a notification.
 
     - `delivered`: no further attempt is needed. `error` may name recipients that the server refuses permanently.
-    - `partial`: the recipients in `reached` have the mail, and the server has deferred others.
-    - `refused`: the target rejects this notification, but may accept another.
-    - `failed`: the target accepts nothing at present. It may have asked for a pause of `retry_after_s`.
+    - `partial`: the recipients in `reached` received the mail, and the server deferred others.
+    - `refused`: the target rejects this notification, but may accept other notifications.
+    - `failed`: the target currently accepts nothing. It may have asked for a pause of `retry_after_s`.
 
-    `error` is logged and shown to users, so it quotes neither the URL nor the server, which may repeat a secret.
+    `error` is logged and shown to users. It never quotes the URL or the server's response, since both may contain a
+    secret.
     """
 
     status: Literal["delivered", "partial", "refused", "failed"]
@@ -32,7 +33,7 @@ class Outcome(NamedTuple):
 
 
 class NotDelivered(Exception):
-    """Ends an attempt as `failed`. Its text becomes the outcome's `error`."""
+    """Ends a delivery attempt with the status `failed`. The exception's message becomes `Outcome.error`."""
 
 
 class TooLate(NotDelivered):
@@ -40,9 +41,9 @@ class TooLate(NotDelivered):
 
 
 class Attempt:
-    """Limits the time of a conversation with a server, and the bytes of all its responses.
+    """Limits the duration of one exchange with a server, and the total size of the server's responses.
 
-    The whole conversation ends after `at_most_s`.
+    The whole exchange must finish within `at_most_s`.
     """
 
     def __init__(self, at_most_s: float = float("inf")) -> None:
@@ -51,35 +52,35 @@ class Attempt:
         self.allow(TIMEOUT_S)
 
     def allow(self, timeout_s: float) -> None:
-        """Give the following steps this much time from now."""
+        """Set the deadline for the following network operations to `timeout_s` from now."""
         self._deadline_s = time.monotonic() + timeout_s
 
     def cancel(self) -> None:
-        """End the conversation at its next step. Any thread may call this."""
+        """Make the exchange time out at its next network operation. May be called from any thread."""
         self._end_s = 0.0
 
     def left_s(self) -> float:
-        """The time that is left. Raises TimeoutError if there is none."""
+        """Return the seconds until the deadline. Raises TimeoutError if the deadline has passed."""
         left_s = min(self._deadline_s, self._end_s) - time.monotonic()
         if left_s <= 0:
             raise TimeoutError
         return left_s
 
     def receive(self, connection: socket.socket, size: int) -> bytes:
-        """Wait for at most `size` bytes. Raises NotDelivered, OSError."""
+        """Receive up to `size` bytes before the deadline. Raises NotDelivered, OSError."""
         if not self._left_bytes:
             raise NotDelivered("the server's response is too long")
         try:
             connection.settimeout(self.left_s())
             received = connection.recv(min(size, self._left_bytes))
-        except TimeoutError:  # the libraries would report a closed connection
+        except TimeoutError:  # smtplib and paho would misreport a timeout as a closed connection
             raise TooLate(TOO_LATE) from None
         self._left_bytes -= len(received)
         return received
 
 
 class _ClosingSocket(ssl.SSLSocket):
-    """Closes itself if the handshake fails, because paho leaves it open."""
+    """A TLS socket that closes itself if the handshake fails. The MQTT library paho would leave it open."""
 
     def do_handshake(self, block: bool = False) -> None:  # noqa: FBT001, FBT002 - as in the base class
         try:
@@ -90,7 +91,10 @@ class _ClosingSocket(ssl.SSLSocket):
 
 
 def verifying_context() -> ssl.SSLContext:
-    """A shared context that trusts the system's authorities. It blocks while it loads them, and after they change."""
+    """Return a shared TLS context that trusts the system's certificate authorities.
+
+    Blocks while it loads the certificates, which happens on the first call and after the certificate files change.
+    """
     paths = ssl.get_default_verify_paths()
     files = [Path(name) for name in (paths.cafile, paths.capath) if name]
     return _load(tuple((file, file.stat().st_mtime_ns) for file in files))

@@ -1,6 +1,7 @@
-"""What a webhook request contains. Chat services are recognised by their URLs, and get what they can display.
+"""Builds webhook requests. A chat service is recognised by its URL, and is sent a body that it can display.
 
-A URL that is recognised by its path alone may belong to another receiver, so its body keeps all the usual fields.
+A URL whose path only looks like a chat service's may belong to another kind of receiver. So if a service is recognised
+by the path alone, the body also keeps all the standard notification fields.
 """
 
 from __future__ import annotations
@@ -16,7 +17,10 @@ import msgspec
 from shoal.alarms.views import Notification
 
 MAX_CHARACTERS: Final = 990
-"""Discord has the lowest limit, 2,000, and escaping or UTF-16 can double the length."""
+"""The maximum length of a chat message before escaping.
+
+Discord has the lowest limit, 2,000 characters, and escaping or UTF-16 encoding can double the length.
+"""
 
 _DISCORD_HOST: Final = re.compile(r"(\w+\.)?discord(app)?\.com")
 _DISCORD_PATH: Final = re.compile(r"(/api(/v\d+)?/webhooks/\d+/[\w.-]+)(/slack)?/?")
@@ -37,7 +41,7 @@ class Post(NamedTuple):
 
 
 def compose(url: str, notification: Notification) -> Post:
-    """The request for a webhook."""
+    """Build the request that posts `notification` to the webhook at `url`."""
     parts, fields = urlsplit(url), msgspec.structs.asdict(notification)
     host, text = parts.hostname or "", _shorten(notification.text)
     if discord := _DISCORD_PATH.fullmatch(parts.path):
@@ -52,7 +56,7 @@ def compose(url: str, notification: Notification) -> Post:
     if _TELEGRAM_PATH.fullmatch(parts.path):
         fields |= {"text": text, "entities": _inert_words(text), "disable_web_page_preview": True}
         return Post(url, fields, hint="check ?chat_id=, and that you have written to the bot first")
-    if host == "chat.googleapis.com":  # refuses unknown fields, and has no escape for <users/all>
+    if host == "chat.googleapis.com":  # Google Chat refuses unknown fields, and cannot escape <users/all>
         return Post(url, {"text": text.replace("<", "<\N{ZERO WIDTH SPACE}")})
     query = parse_qs(parts.query)
     if host.startswith("ntfy.") and not _NTFY_OWN_FORMAT & query.keys():
@@ -63,20 +67,23 @@ def compose(url: str, notification: Notification) -> Post:
 
 
 def _shorten(text: str) -> str:
-    """Cut out the middle, because the start names the alarm and the end has the value."""
+    """Shorten a long text by removing its middle. The start names the alarm, and the end contains the value."""
     half = (MAX_CHARACTERS - 1) // 2
     return text if len(text) <= MAX_CHARACTERS else f"{text[:half]}…{text[-half:]}"
 
 
 def _confirmed(parts: SplitResult) -> str:
-    """Without `wait`, Discord reports success even for a message that it does not save."""
+    """Add `wait=true` to a Discord URL. Without it, Discord reports success even if it drops the message."""
     if "wait" not in parse_qs(parts.query):
         parts = parts._replace(query=f"{parts.query}&wait=true".lstrip("&"))
     return parts.geturl()
 
 
 def _inert_words(text: str) -> list[dict[str, Any]]:
-    """Mark as code what Telegram would turn into a mention, a command or a link. It counts in UTF-16 units."""
+    """Return Telegram entities that format words as code if they would become a mention, command or link.
+
+    Telegram measures offsets and lengths in UTF-16 code units.
+    """
     return [
         {"type": "code", "offset": _utf16_units(text[: word.start()]), "length": _utf16_units(word[0])}
         for word in re.finditer(r"\S+", text)

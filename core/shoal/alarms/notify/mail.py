@@ -1,4 +1,4 @@
-"""Sends a notification as e-mail. It blocks."""
+"""Sends a notification as e-mail. All calls block."""
 
 from __future__ import annotations
 
@@ -18,7 +18,8 @@ from shoal.alarms.notify.targets import Mailbox, Server
 from shoal.alarms.views import Notification
 from shoal.base.address import is_loopback
 
-# The first two are from RFC 5321, 4.5.3.2. A client that gives up on the confirmation sends the mail twice.
+# The first two timeouts are from RFC 5321, 4.5.3.2. They are long because a client that stops waiting for the server's
+# confirmation will retry, and so send the mail twice.
 RESPONSE_S: Final = 300.0
 CONFIRMATION_S: Final = 600.0
 QUIT_S: Final = 1.0
@@ -34,7 +35,11 @@ _CAUSES: Final = {
     rb"gr[ea]ylist": "it delays mail from new senders",
     rb"quota|mailbox (is )?full": "the mailbox is full",
 }
-"""Servers often report any objection only at the recipient. Their text is not quoted, as it may repeat a secret."""
+"""Map patterns in an SMTP error response to an explanation for the user.
+
+Servers often delay every kind of rejection until the RCPT command, so only the text shows the cause. The text itself is
+never quoted, because it may contain a secret.
+"""
 
 
 class _Responses(io.RawIOBase):
@@ -52,12 +57,15 @@ class _Responses(io.RawIOBase):
 
 
 class _LimitedSmtp(smtplib.SMTP):
-    """Reads within the limits of an attempt. By itself, smtplib collects the lines of a response without a limit."""
+    """An SMTP client that enforces the time and size limits of an `Attempt`.
+
+    Plain smtplib reads any number of response lines.
+    """
 
     def __init__(self, server: Server, attempt: Attempt, **options: Any) -> None:
         self._attempt = attempt
         self.response_s = RESPONSE_S
-        # The empty name keeps smtplib from asking a name server for the board's own name.
+        # Passing an empty local host name stops smtplib from looking up the board's own name in DNS.
         super().__init__(server.host, server.port, "", timeout=attempt.left_s(), **options)
         if self.sock is not None:
             self.local_hostname = greeting_name(socket.gethostname(), self.sock.getsockname()[0])
@@ -69,7 +77,7 @@ class _LimitedSmtp(smtplib.SMTP):
         try:
             return super().getreply()
         except NotDelivered:
-            self.close()  # the greeting is read by the constructor, so the caller cannot close it
+            self.close()  # the caller cannot close the socket if the constructor fails to read the greeting
             raise
 
 
@@ -78,7 +86,7 @@ class _LimitedSmtps(_LimitedSmtp, smtplib.SMTP_SSL):
 
 
 def greeting_name(host_name: str, address: str) -> str:
-    """The name for EHLO: RFC 5321 allows only a fully qualified name, or an address in brackets."""
+    """Return the name to send in EHLO. RFC 5321 allows only a fully qualified name or an address in brackets."""
     if _FULL_NAME.fullmatch(host_name.lower()):
         return host_name
     return f"[IPv6:{address.partition('%')[0]}]" if ":" in address else f"[{address}]"
@@ -146,7 +154,7 @@ def _starttls_context(server: Server) -> ssl.SSLContext:
 
 
 def _transfer(smtp: _LimitedSmtp, target: Mailbox, mail: bytes, reached: frozenset[str]) -> Outcome:
-    """One recipient whom the server refuses must not keep the alarm from the others."""
+    """Send the mail over an open session. If the server refuses a recipient, the others still receive it."""
     code, text = smtp.mail(target.sender)
     if code // 100 != 2:
         return Outcome("failed", _refusal(f"the sender {target.sender}", code, text))
@@ -180,7 +188,7 @@ def _transfer(smtp: _LimitedSmtp, target: Mailbox, mail: bytes, reached: frozens
 def _refusal(what: str, code: int, text: bytes | str) -> str:
     if code < 0:
         return "the server's response is not valid SMTP: check the scheme and the port"
-    # An address that the server repeats, such as relay@example.org, says nothing about the cause.
+    # Ignore e-mail addresses in the response, so that relay@example.org does not match the cause "relay".
     words = b" ".join(
         word for word in (text.encode() if isinstance(text, str) else text).split() if b"@" not in word
     )
@@ -195,7 +203,7 @@ def _compose(target: Mailbox, notification: Notification) -> EmailMessage:
     mail = EmailMessage(SMTP.clone(cte_type="7bit"))
     mail["From"] = target.sender
     mail["To"] = ", ".join(target.recipients)
-    # The library decodes words such as =?utf-8?q?=0A?=, which would bring line breaks into the header.
+    # The email package decodes words such as =?utf-8?q?=0A?=, which could inject line breaks into the header.
     mail["Subject"] = notification.text.replace("=?", "= ?")
     mail["Date"] = datetime.fromisoformat(notification.time)
     mail["Message-ID"] = f"<{notification.id}@{target.sender.partition('@')[2]}>"

@@ -1,4 +1,7 @@
-"""Publishes a notification as JSON with QoS 1, by MQTT 5 or, if the broker lacks that, by 3.1.1. All calls block."""
+"""Publishes a notification to an MQTT broker, as JSON with QoS 1. All calls block.
+
+MQTT 5 is tried first, with a fallback to MQTT 3.1.1.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ _CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and 
 
 
 class ConnectionEnded(NotDelivered):
-    """The broker refused or closed the connection. `reason` is its reason code, if it sent one."""
+    """The broker refused or closed the connection. `reason` is the MQTT reason code, if the broker sent one."""
 
     def __init__(self, message: str, reason: ReasonCode | None = None) -> None:
         super().__init__(message if reason is None else f"{message}: {str(reason).lower()}")
@@ -32,10 +35,14 @@ class ConnectionEnded(NotDelivered):
 
 
 class Connection(Client):
-    """A client that reads within the limits of an attempt. By itself, paho accepts packets of 256 MB."""
+    """An MQTT client that enforces the time and size limits of an `Attempt`.
+
+    Plain paho accepts packets of up to 256 MB.
+    """
 
     def __init__(self, version: MQTTProtocolVersion, attempt: Attempt) -> None:
-        # Every broker must accept 23 letters and digits. The id is random because equal ids disconnect each other.
+        # Brokers must accept client ids of up to 23 letters and digits. The id is random, because a broker disconnects
+        # a client when another client connects with the same id.
         client_id = f"shoal{secrets.token_hex(9)}"
         super().__init__(CallbackAPIVersion.VERSION2, client_id, protocol=version, reconnect_on_failure=False)
         self._attempt = attempt
@@ -47,11 +54,14 @@ class Connection(Client):
         )
 
     def read_until(self, done: Callable[[], bool], hint: str) -> None:
-        """Read packets until `done`. Raises NotDelivered, with `hint` if the connection ends without a reason code."""
+        """Read packets until `done()` is true.
+
+        Raises NotDelivered. The error message includes `hint` if the connection ends without a reason code.
+        """
         while not done():
             try:
                 connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
-            except (LookupError, ValueError):  # how paho 2.1 reports a packet that it cannot decode
+            except (LookupError, ValueError):  # paho 2.1 raises these for a packet that it cannot decode
                 connected = False
             if self._disconnect_reasons and not done():
                 raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
@@ -69,14 +79,17 @@ class Connection(Client):
 
 
 def connect(server: Server, attempt: Attempt) -> Connection:
-    """A connection that the broker has accepted, which the caller must close. Raises NotDelivered, OSError."""
+    """Connect to the broker and return the connection, which the caller must close.
+
+    Raises NotDelivered, OSError.
+    """
     timeout_s = attempt.left_s()
     try:
         return _connect(server, MQTTProtocolVersion.MQTTv5, attempt)
-    except ConnectionEnded as error:  # older brokers should send a code, but many only close the connection
+    except ConnectionEnded as error:  # many brokers without MQTT 5 close the connection without a reason code
         if error.reason is not None and error.reason.value != _UNSUPPORTED_VERSION:
             raise
-    except TooLate:  # and some ignore a packet that they cannot parse
+    except TooLate:  # some brokers without MQTT 5 ignore the CONNECT packet that they cannot parse
         pass
     attempt.allow(timeout_s)
     return _connect(server, MQTTProtocolVersion.MQTTv311, attempt)
@@ -91,7 +104,7 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt) -> 
         connection.username_pw_set(server.user, server.password or None)
     if server.tls:
         connection.tls_set_context(verifying_context())
-    # In paho 2.1, the keepalive also limits the TLS handshake.
+    # In paho 2.1, the keepalive is also the timeout of the TLS handshake.
     connection.connect(server.host, server.port, keepalive=ceil(attempt.left_s()))
     try:
         connection.read_until(lambda: bool(reasons), "check the scheme and the port")
@@ -105,7 +118,10 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt) -> 
 
 
 def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:
-    """The message is delivered when the broker acknowledges it without an error. Raises NotDelivered, OSError."""
+    """Publish a notification, which counts as delivered once the broker acknowledges it without an error.
+
+    Raises NotDelivered, OSError.
+    """
     reasons: list[ReasonCode] = []
     with closing(connect(target.server, attempt)) as connection:
         connection.on_publish = lambda _client, _data, _id, reason, _properties: reasons.append(reason)

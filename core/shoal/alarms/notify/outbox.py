@@ -1,4 +1,4 @@
-"""Delivers the waiting notifications of one alarm: a task for each target sends them in order, and retries."""
+"""Delivers the queued notifications of one alarm. One task per target sends them in order, with retries."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _log = logging.getLogger("shoal.alarms")
 
 
 class Source(NamedTuple):
-    """The alarm whose notices are delivered. `changed` marks its state as changed, and `save` makes that durable."""
+    """The alarm whose notices are delivered. `changed` marks the alarm's state as dirty, and `save` persists it."""
 
     name: str
     state: AlarmState
@@ -35,7 +35,10 @@ class Source(NamedTuple):
 
 
 class Outbox:
-    """Keep `run` running, and call `wake` after each notice that is recorded in the state."""
+    """Delivers one alarm's notices to all of its targets.
+
+    The owner runs `run` as a task, and calls `wake` after adding a notice to the alarm's state.
+    """
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -44,16 +47,16 @@ class Outbox:
 
     @property
     def error(self) -> str | None:
-        """Why targets did not receive their notifications. It contains no secret."""
+        """The delivery errors of all targets as one string without secrets, or None if there is no error."""
         return "; ".join(f"{queue.shown}: {queue.error}" for queue in self._queues if queue.error) or None
 
     def wake(self) -> None:
-        """Have the tasks check for new notices."""
+        """Wake the delivery tasks, so that they check for new notices."""
         for queue in self._queues:
             queue.woken.set()
 
     async def run(self) -> None:
-        """Deliver until cancelled."""
+        """Deliver notices until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             for queue in self._queues:
                 tasks.create_task(queue.run())
@@ -61,7 +64,7 @@ class Outbox:
     async def test(self, notice: Notice) -> AlarmTest:
         """Send a notice to all targets once, without storing it."""
         notification = self._source.notification(notice)
-        async with self._testing:  # limits the number of threads
+        async with self._testing:  # one test at a time, to limit the number of sender threads
             errors = await asyncio.gather(*(send(queue.url, notification) for queue in self._queues))
         return AlarmTest(
             [TargetResult(queue.shown, error) for queue, error in zip(self._queues, errors, strict=True)]
@@ -69,10 +72,11 @@ class Outbox:
 
 
 class _TargetQueue:
-    """The notices that wait for one target.
+    """The queue of undelivered notices for one target.
 
-    A refusal such as HTTP's 400 can be caused by the notification or by the target's URL. So a refused notice is kept,
-    the later ones are tried, and it is given up only when the target has accepted one of those.
+    A refusal such as HTTP 400 may be caused by one notice or by a wrong target URL. To tell the two apart, the queue
+    keeps a refused notice and tries the later notices. The refused notice is dropped only after the target accepts a
+    later notice.
     """
 
     def __init__(self, source: Source, index: int) -> None:
@@ -82,7 +86,8 @@ class _TargetQueue:
         self.shown = hide_secrets(self.url)
         self.error = NOT_RESTORED if lacks_secrets(self.url) else None
         self.woken = asyncio.Event()
-        self._outcomes: dict[str, Outcome] = {}  # by the id of a notice that was tried and still waits
+        # By notice id, for notices that were tried and are still queued.
+        self._outcomes: dict[str, Outcome] = {}
         self._failures = 0
 
     async def run(self) -> None:
@@ -108,16 +113,16 @@ class _TargetQueue:
         pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MOST_S)
         if outcome.status == "failed":
             await sleep(max(pause_s, outcome.retry_after_s))
-        else:  # the target is reachable, so a new notice need not wait
+        else:  # the target is reachable, so a new notice may end the pause early
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.woken.wait(), pause_s)
 
     async def _deliver_waiting(self) -> Outcome:
-        """Send the oldest notice, and those that were not tried yet. Returns the outcome that users need to see."""
+        """Send the oldest notice and all notices not yet tried. Return the outcome to show to users."""
         notices = self._waiting()
         self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
         try:
-            # Save first, or the next leader could report the same change under another id.
+            # Save before sending. Otherwise the next leader could send the same notice again with a new id.
             await self._source.save()
         except Unavailable as error:
             return Outcome("failed", f"the notification cannot be stored: {error}")
@@ -134,13 +139,13 @@ class _TargetQueue:
                 self._failures = 0
             self._outcomes[notice.id] = outcome._replace(reached=reached | outcome.reached)
             loss = self._remove_finished() or loss
-        with suppress(Unavailable):  # the task that evaluates the alarm saves again, and reports the error
+        with suppress(Unavailable):  # the alarm's evaluation task retries the save and reports the error
             await self._source.save()
         unfinished = (self._outcomes[each.id] for each in self._waiting() if each.id in self._outcomes)
         return next(unfinished, Outcome("delivered", loss))
 
     async def _deliver(self, notice: Notice, reached: frozenset[str]) -> Outcome:
-        def report_delay() -> None:  # a mail server has minutes to respond, which must not look like success
+        def report_delay() -> None:  # a mail server may take minutes; until then, do not appear healthy
             self.error = self.error or "the server is slow to respond, and the attempt continues"
 
         timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)
@@ -150,7 +155,10 @@ class _TargetQueue:
             timer.cancel()
 
     def _remove_finished(self) -> str | None:
-        """Remove the oldest notices that need no further attempt. Returns what was lost, if anything."""
+        """Remove the notices at the head of the queue that need no further attempt.
+
+        Returns an error message if a notice was skipped or a recipient was refused, and otherwise None.
+        """
         loss = None
         for notice in self._waiting():
             outcome = self._outcomes.get(notice.id)

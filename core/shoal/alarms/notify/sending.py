@@ -18,7 +18,7 @@ from shoal.alarms.views import Notification
 NOT_RESTORED = "a backup does not keep the secrets of a target: set the alarm again with the whole URL"
 
 _OWN_AUTHORITY: Final = "to trust your own authority, start shoald with SSL_CERT_FILE set to its certificate"
-# By OpenSSL's codes: not yet valid, expired, another name, another address.
+# The keys are OpenSSL verification codes: 9 not yet valid, 10 expired, 62 host name mismatch, 64 IP mismatch.
 _CERTIFICATE_HINTS: Final = {
     **dict.fromkeys((9, 10), "check the board's date"),
     **dict.fromkeys((62, 64), "use the host name for which it was issued"),
@@ -26,12 +26,18 @@ _CERTIFICATE_HINTS: Final = {
 
 
 async def send(url: str, notification: Notification) -> str | None:
-    """Try once, for a user who waits. Returns None if the target has the notification, else the reason."""
+    """Make one delivery attempt with a short timeout, because a user is waiting for the result.
+
+    Returns None on success, and otherwise the error message.
+    """
     return (await _try(url, notification, frozenset(), Attempt(at_most_s=2 * attempt.TIMEOUT_S))).error
 
 
 async def deliver(url: str, notification: Notification, reached: frozenset[str]) -> Outcome:
-    """Try once, for as long as the protocol allows. The recipients in `reached` have the mail already."""
+    """Make one delivery attempt with the protocol's full timeouts.
+
+    `reached` lists the mail recipients to skip, because they have already received the notification.
+    """
     return await _try(url, notification, reached, Attempt())
 
 
@@ -47,12 +53,13 @@ async def _try(url: str, notification: Notification, reached: frozenset[str], li
         except Exception as error:  # noqa: BLE001 - reported; a server's response must not stop other alarms
             outcome.set_result(Outcome("failed", _reason(error)))
 
-    # In a pool, dead targets and name servers would hold up other targets, other work, and the end of the process.
+    # Use a dedicated daemon thread. In a shared pool, an unresponsive target or DNS server would delay other targets,
+    # unrelated work, and process exit.
     threading.Thread(target=run, name="shoal-notify", daemon=True).start()
     try:
         return await asyncio.wrap_future(outcome)
     finally:
-        limits.cancel()  # a mail that is sent minutes after a cancellation would arrive out of order
+        limits.cancel()  # stop the thread, or a cancelled mail could arrive minutes later, out of order
 
 
 def _send_blocking(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:
@@ -73,7 +80,7 @@ def _send_blocking(url: str, notification: Notification, reached: frozenset[str]
 
 
 def _reason(error: Exception) -> str:
-    """The texts of libraries are not used, because they may quote the URL."""
+    """Describe a delivery error for the user. Library error messages are avoided, as they may quote the URL."""
     match error:
         case NotDelivered():
             reason = str(error)

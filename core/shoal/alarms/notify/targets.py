@@ -1,4 +1,4 @@
-"""Where notifications go: reads the URLs of targets, and hides their secrets. No error quotes a URL."""
+"""Parses the URLs of notification targets, and hides the secrets in them. No error message quotes a URL."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _ESCAPE: Final = "write / ? # @ in a password as %2F %3F %23 %40"
 
 
 class Server(NamedTuple):
-    """A server and the login for it. `tls` says that the connection begins with TLS."""
+    """A server's address and credentials. `tls` means that the connection uses TLS from the start."""
 
     host: str
     port: int
@@ -38,7 +38,7 @@ class Topic(NamedTuple):
 
 
 class Mailbox(NamedTuple):
-    """Recipients of e-mail, and the server that accepts it."""
+    """An e-mail target: the SMTP server, the sender and the recipients."""
 
     server: Server
     sender: str
@@ -49,7 +49,7 @@ Target = Webhook | Topic | Mailbox
 
 
 def parse_target(url: str) -> Target:
-    """The target that a URL names. Raises ValueError."""
+    """Parse the URL of a notification target. Raises ValueError."""
     if not url.isprintable() or " " in url or "#" in url:
         raise ValueError(f"a target must not contain spaces, control characters or #; {_ESCAPE}")
     try:
@@ -68,7 +68,7 @@ def parse_target(url: str) -> Target:
 
 def _topic(server: Server, parts: SplitResult) -> Topic:
     name = unquote(parts.path[1:])
-    if "@" in parts.path:  # probably the end of a password, which would be shown as the topic
+    if "@" in parts.path:  # probably part of an unescaped password, which must not be shown as the topic
         raise ValueError(f"write @ in a topic as %40; {_ESCAPE}")
     if parts.query or not name or not name.isprintable() or {"+", "#"} & {*name}:
         raise ValueError("write mqtt://HOST/TOPIC, with a topic that has no wildcards")
@@ -76,7 +76,7 @@ def _topic(server: Server, parts: SplitResult) -> Topic:
 
 
 def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
-    # In an address, + is not a space.
+    # Keep + literal, because it is valid in e-mail addresses and `parse_qs` would decode it as a space.
     query = parse_qs(parts.query.replace("+", "%2B"), keep_blank_values=True)
     if parts.path not in {"", "/"} or query.keys() != {"from", "to"} or len(query["from"]) > 1:
         raise ValueError("write smtp://HOST:PORT?from=ADDRESS&to=ADDRESS,ADDRESS")
@@ -89,7 +89,10 @@ def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
 
 
 def hide_secrets(url: str) -> str:
-    """A valid URL without its login. Of a webhook, the path and query are hidden too, since they often hold a key."""
+    """Return a valid target URL with its credentials replaced by `***`.
+
+    A webhook's path and query are hidden too, because they often contain an API key.
+    """
     parts = urlsplit(url)
     _, at, host = parts.netloc.rpartition("@")
     if at:
@@ -100,6 +103,6 @@ def hide_secrets(url: str) -> str:
 
 
 def lacks_secrets(url: str) -> bool:
-    """Whether a valid URL has the mark of `hide_secrets` in place of its login or path."""
+    """Return whether a valid URL has `***` in place of its credentials or path, as after `hide_secrets`."""
     parts = urlsplit(url)
     return parts.username == HIDDEN or parts.path == f"/{HIDDEN}"

@@ -20,7 +20,7 @@ from shoal.alarms.views import Notification
 from shoal.types import JSON
 
 RETRY_AFTER_MOST_S: Final = 3600.0
-"""A mistaken header must not silence an alarm for days."""
+"""The longest `Retry-After` that is honoured, so that a wrong header cannot silence an alarm for days."""
 
 _ABOUT_THE_MESSAGE: Final = {400, 409, 413, 422, 451}
 _HINTS: Final = {
@@ -36,7 +36,10 @@ _HINTS: Final = {
 async def post(
     target: Webhook, notification: Notification, attempt: Attempt, tls: ssl.SSLContext | None
 ) -> Outcome:
-    """Post once, without reading the response's body. Plain HTTP needs no `tls`. Raises NotDelivered, OSError."""
+    """Post the notification once, without reading the response body.
+
+    `tls` may be None for plain HTTP. Raises NotDelivered, OSError.
+    """
     request = compose(target.url, notification)
     headers = {
         "Content-Type": JSON,
@@ -69,7 +72,7 @@ def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:
     if status // 100 == 2:
         return Outcome("delivered")
     error = f"the server responded with {status}"
-    if status // 100 == 3:  # a 301 or 302 would turn the POST into a GET, whose success means nothing
+    if status // 100 == 3:  # following a 301 or 302 would turn the POST into a GET, which delivers nothing
         error += (
             f", and redirects are not followed: {_redirect_hint(request.url, headers.get('Location', ''))}"
         )
@@ -83,7 +86,7 @@ def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:
 
 
 def _redirect_hint(url: str, location: str) -> str:
-    """Describe the location without quoting it, because it may repeat the key."""
+    """Return advice on how to avoid a redirect. `location` is not quoted, because it may contain the API key."""
     try:
         old, new = urlsplit(url), urlsplit(urljoin(url, location))
     except ValueError:
@@ -96,7 +99,10 @@ def _redirect_hint(url: str, location: str) -> str:
 
 
 def retry_after_s(headers: Mapping[str, str], now_s: float) -> float:
-    """The pause that a response asks for, or 0. A date counts from the server's own, as the board's may be wrong."""
+    """Return the seconds to wait according to the `Retry-After` header, or 0.
+
+    If the header is a date, it is compared with the response's `Date` header, because the board's clock may be wrong.
+    """
     value = headers.get("Retry-After", "")
     try:
         pause_s = float(value)
