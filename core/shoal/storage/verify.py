@@ -1,8 +1,7 @@
-"""Verifies that every byte a reader can receive is the byte that was stored.
+"""Verifies that the data on disk is still exactly what was stored.
 
-It checks the journal's records and segments, the catalogue and each store's rows, and reports where any
-damage is. A journal that is ahead of the databases is not a problem, because the next start applies those
-entries.
+The verification covers the journal's records and segments, the catalogue and each store's rows, and reports where any
+damage is. A journal that is ahead of the databases is not a problem, because the next start applies the extra entries.
 """
 
 from __future__ import annotations
@@ -29,7 +28,10 @@ from shoal.storage.transfer.install import pending_install
 __all__ = ["Verification", "verify", "verify_file"]
 
 Progress = Callable[[str, int], None]
-"""Called with the kind of item and the count so far. An exception from it ends the verification."""
+"""A callback that receives the kind of item being verified and the count so far.
+
+It may raise to end the verification.
+"""
 
 _UNREADABLE = (apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 
@@ -72,7 +74,7 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
 
 
 def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
-    """Verify the catalogue. Returns the name and the creating entry of each store."""
+    """Verify the catalogue, and return each store's name and the index of the entry that created the store."""
     try:
         connection = open_connection(path, cache_bytes=64 * 1024, read_only=True)
         with closing(connection):
@@ -85,7 +87,8 @@ def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
             if kept is not None and kept[0] != row_digest(stores):
                 found.add("the catalogue", "the list of stores does not match its digest")
             return stores
-    except (*_UNREADABLE, ValueError, TypeError) as error:  # a damaged value is no longer a number
+    # Damage may have turned a number into a value of another type.
+    except (*_UNREADABLE, ValueError, TypeError) as error:
         found.add(str(path), f"it cannot be read: {error}")
         return []
 
@@ -102,7 +105,7 @@ def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
                 row = connection.execute("SELECT value FROM meta WHERE key='applied_index'").fetchone()
                 applied.append(max(begins_after, int(row[0]) if row else 0))
         except (*_UNREADABLE, apsw.SQLError, ValueError, TypeError):
-            continue  # verifying the file reports this
+            continue  # the verification of this file reports the error
     return applied
 
 
@@ -115,10 +118,10 @@ def verify_file(
     vfs: str | None = None,
     running: bool = False,
 ) -> None:
-    """Verify one store's file on a connection of its own, adding to `found`.
+    """Verify one store's file on a separate connection, and add any problems to `found`.
 
-    While the node is `running`, SQLite's integrity check runs only on small files, because such a long read would
-    prevent WAL truncation.
+    If the node is `running`, SQLite's integrity check runs only on small files. On a large file the check would take
+    long and prevent WAL truncation.
     """
     try:
         connection = open_connection(path, cache_bytes=8 * 1024 * 1024, vfs=vfs, read_only=True)
@@ -166,7 +169,8 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
         first_index = first_index or read.head.first_index
         last_index = max([read.head.first_index - 1, *(each.index for each in read.records)])
         before = read if read.corrupt_at is None else None
-    if len(found.problems) == known:  # otherwise the gap has already been reported
+    # A damaged segment has already been reported, and would also show up as a gap in this comparison.
+    if len(found.problems) == known:
         _compare(directory, (first_index, last_index), applied, found)
 
 

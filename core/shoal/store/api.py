@@ -79,9 +79,9 @@ class Streams(Protocol):
         """Append all `events` atomically and durably, and return the new version of the stream.
 
         The append succeeds only if the stream is at `expected_version`. Retrying is safe: if events with the same ids
-        are already stored, nothing is stored again. The ids of events that were deleted with their stream are refused
-        for 30 days, because the append may be a late retry. To store such events again on purpose, catch EventDeleted
-        and pass its `reuse_ids`, which is valid for that deletion only.
+        are already stored, nothing is stored again. After a stream is deleted, the ids of its events are refused for 30
+        days, because the append may be a late retry. To store such events again on purpose, catch EventDeleted and pass
+        the error's `reuse_ids`, which is valid for that deletion only.
 
         If only some of the events are already stored, the append is refused unless `skip_known` is set, which needs
         feature level 3. With `skip_known`, the new events are stored and the result counts the others as `skipped`. A
@@ -154,7 +154,7 @@ class Streams(Protocol):
         *,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        """Return the events of a stream that happened up to a time, to reconstruct an earlier state.
+        """Return the events of a stream that happened at or before `until`, to reconstruct an earlier state.
 
         `count` limits the number of events. Raises StreamNotFound, and BeginningRemoved if the first events of the
         stream were removed. Use `read` to get the remaining events in that case.
@@ -183,7 +183,10 @@ class Streams(Protocol):
         )
 
     async def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
-        """Return the version of the last event up to the time `at`, or -1 if there is none. Raises StreamNotFound."""
+        """Return the version of the last event that happened at or before the time `at`.
+
+        Returns -1 if there is no such event. Raises StreamNotFound.
+        """
         latest = await self.read(
             stream_id, None, 1, "backward", until=parse_timestamp(at, "at"), consistency=consistency
         )
@@ -262,11 +265,11 @@ class Streams(Protocol):
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        """Return a page of the events of all streams that match `selection`, continuing from position `after`.
+        """Return a page of the events that match `selection`, from all streams, after position `after`.
 
-        If `after` is a saved position, pass as `history` the value of `Store.history` that was saved with it. Raises
-        OtherHistory if the history has changed, and InvalidRequest (with the fact `head`) if `after` is beyond the
-        head.
+        If you saved `after` earlier, pass the `Store.history` that you saved with it as `history`. Raises OtherHistory
+        if the store's history has changed since. Raises InvalidRequest if `after` is beyond the store's last position,
+        which the error gives as `facts["head"]`.
         """
 
     def tail(
@@ -290,7 +293,8 @@ class Streams(Protocol):
     ) -> Event:
         """Return the event with this id, searching only `stream_id` if that is given.
 
-        Raises NotFound, or Ambiguous (with the fact `candidates`) if several streams have an event with the id.
+        Raises NotFound. Raises Ambiguous if several streams have an event with the id, and lists those events in the
+        error's `facts["candidates"]`.
         """
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
@@ -358,14 +362,14 @@ class Streams(Protocol):
     ) -> Scavenged:
         """Remove a stream's oldest events: those before a version or a time, or all but the last `keep_versions`.
 
-        If several bounds are given, the one that removes the fewest events applies. The last event always stays.
-        `before` is compared with `Event.clock_time`, and the removal stops at the first event that is not older. If an
-        event is dated later than its arrival according to a trusted clock, the time of arrival is used.
+        If several bounds are given, the bound that removes the fewest events applies. The last event always stays.
+        `before` is compared with `Event.clock_time`, and the removal stops at the first event that is not older. If a
+        trusted clock shows that an event arrived before its `clock_time`, the time of arrival is used instead.
 
-        Versions and positions do not change, and reads begin with the first remaining event. Events that a subscription
-        has not settled are kept for at most its `retention_hold_max_ms`, unless `force` is set. The stream `$retention`
-        records which events subscriptions have lost. `limit` is the maximum number of events to remove. `dry_run` only
-        reports what would be removed.
+        Versions and positions do not change, and reads begin with the first remaining event. Unless `force` is set, a
+        subscription protects its unsettled events for at most `retention_hold_max_ms`. Unsettled events that are
+        removed anyway are recorded in the stream `$retention`. `limit` is the maximum number of events to remove.
+        `dry_run` only reports what would be removed.
 
         Raises StreamNotFound and StreamTombstoned. Raises InvalidRequest if no snapshot covers the removed events,
         because the stream could then no longer be aggregated. `require_snapshot=False` turns this check off.
@@ -384,11 +388,11 @@ class Streams(Protocol):
         limit: int | None = None,
         dry_run: bool = False,
     ) -> ScavengedStreams:
-        """Call `scavenge` for each stream whose id matches `pattern` (`*`: any characters, `?`: one), in order of id.
+        """Call `scavenge` for each stream whose id matches `pattern`, in order of id.
 
-        A stream is left unchanged, and listed in the result, if no snapshot covers the events to remove. With a
-        `limit`, the call ends after that many events or after a few hundred streams. To continue, pass the result's
-        `next` as `start`.
+        In the pattern, `*` matches any characters and `?` matches one character. If no snapshot covers the events to
+        remove from a stream, the stream is left unchanged and listed in the result. With a `limit`, the call ends after
+        that many events or after a few hundred streams. To continue, pass the result's `next` as `start`.
         """
 
     async def _read_selected(
@@ -408,7 +412,7 @@ class Streams(Protocol):
         return await follow(read, after, count)
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
-        """The consistency with which each page of a longer read is requested."""
+        """Return the consistency level to use for each page of a read that spans several pages."""
         return consistency
 
 
@@ -424,8 +428,9 @@ class Snapshots(Protocol):
     ) -> None:
         """Save `data` as the state of the stream at `version`, replacing any earlier snapshot of that version.
 
-        The stream or the version need not exist yet, but `Store.aggregate` ignores such a snapshot. Raises
-        StreamNotFound if the stream was deleted, StreamTombstoned, and InvalidRequest if the version was deleted.
+        A snapshot may be saved before its stream or version exists, but `Store.aggregate` ignores such a snapshot.
+        Raises StreamNotFound if the stream was deleted, StreamTombstoned, and InvalidRequest if the version was
+        deleted.
         """
 
     async def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
@@ -470,7 +475,10 @@ class Consumer(Protocol):
         """Create the subscription if it does not exist, and return its name. No event is consumed."""
 
     async def __aenter__(self) -> Self:
-        """Create the subscription if it does not exist. Raises InvalidRequest, or AlreadyExists if it differs."""
+        """Create the subscription if it does not exist.
+
+        Raises InvalidRequest, and AlreadyExists if the existing subscription differs from the requested one.
+        """
 
     async def __aexit__(self, *exc: object) -> None:
         """Send the pending acks and release the leased events, so that other consumers get them at once."""
@@ -482,8 +490,8 @@ class Consumer(Protocol):
     async def ack(self, event: Delivered) -> None:
         """Acknowledge that an event was processed. Raises LeaseExpired.
 
-        Acks are sent in batches. They are durable once the last fetched event is acknowledged, after `flush`, and when
-        the `with` block ends.
+        Acks are sent in batches. The pending acks become durable when the last event of a fetched batch is
+        acknowledged, when `flush` returns, or when the `async with` block ends.
         """
 
     async def nack(
@@ -509,7 +517,7 @@ class Consumer(Protocol):
 
 
 SubscriptionCheck = Callable[[Subscription], None]
-"""Raises an error if the caller may not use the subscription."""
+"""A callback that raises an error if the caller is not allowed to use the given subscription."""
 
 
 class Subscriptions(Protocol):
@@ -526,7 +534,7 @@ class Subscriptions(Protocol):
         start_from: Beginning | int | None = None,
         **named: Any,
     ) -> Consumer:
-        """Return a consumer of the subscription. The consumer creates the subscription on start if it is missing.
+        """Return a consumer of the subscription. On starting, the consumer creates the subscription if needed.
 
         `type` and `selector` choose the events. `consumer` names the consumer (default: a new unique name). The fields
         of SubscriptionOptions are given as keyword arguments or in the mapping `options`, which may also contain
@@ -567,9 +575,9 @@ class Subscriptions(Protocol):
     async def pull(
         self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
     ) -> builtins.list[Delivered]:
-        """Lease and return up to `count` events. If none is available, wait up to `wait_ms` for the first ones.
+        """Lease and return up to `count` events. If none is available, wait up to `wait_ms` for the first event.
 
-        With the strategy `single`, only the first consumer gets events until it leaves. Raises NotFound,
+        With the strategy `single`, the first consumer receives all events until that consumer leaves. Raises NotFound,
         InvalidRequest, and AlreadyExists if a consumer with the same name has another call in flight.
         """
 
@@ -582,7 +590,8 @@ class Subscriptions(Protocol):
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         """Acknowledge the events with these leases atomically, and return the checkpoint.
 
-        A late ack is accepted, unless one of the events was delivered again in the meantime, which raises LeaseExpired.
+        An ack is accepted even after its lease has timed out. But if one of the events has been delivered again in the
+        meantime, LeaseExpired is raised.
         """
 
     async def ack_through(self, name: str, position: int) -> int:
@@ -611,7 +620,7 @@ class Subscriptions(Protocol):
         """Remove a consumer, whose leased events are delivered again at once. An unknown consumer is ignored."""
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
-        """Restart delivery after position `to`. All leases end, and later events are no longer parked."""
+        """Restart delivery after position `to`. All leases end, and the parked events after `to` are unparked."""
 
     async def stats(self, name: str) -> SubscriptionStats:
         """Return the progress of a subscription: checkpoint, lag, events in flight, parked events and consumers."""
@@ -628,16 +637,18 @@ class Subscriptions(Protocol):
         """Return one page of what `parked` returns, with the position to continue from."""
 
     async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
-        """Deliver parked events again: all, the first `limit`, or the one at `position`. Returns their number.
+        """Deliver parked events again, and return how many.
 
-        The checkpoint does not change. In an ordered subscription, InvalidRequest is raised if the event at `position`
-        would overtake an earlier parked event of its stream.
+        By default all parked events are replayed. `limit` replays only the first events, and `position` replays a
+        single event. The checkpoint does not change. In an ordered subscription, InvalidRequest is raised if the event
+        at `position` would overtake an earlier parked event of its stream.
         """
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
-        """Settle all parked events, or the one at `position`, without delivering them. Returns their number.
+        """Settle parked events without delivering them, and return how many.
 
-        Events that are being delivered again (`replaying`) are left to their consumers.
+        By default all parked events are skipped. `position` skips a single event. Events that are being delivered again
+        (`replaying`) are left to their consumers.
         """
 
 
@@ -659,11 +670,11 @@ class Retention(Protocol):
         `name` (default: the pattern) is replaced. Raises InvalidRequest.
 
         All policies that match a stream apply, so the strictest one wins. `overrules` and `overruled_by` in the result
-        name the policies that conflict with this one.
+        name the policies that conflict with the new policy.
 
-        Age is counted from `Event.clock_time`, or from the event's arrival according to a trusted clock if that is
-        earlier. The limits on age and number spare the events after a stream's latest snapshot if there are at most
-        10,000, so that the stream can still be aggregated. The limit on size applies regardless of snapshots.
+        Age is counted from `Event.clock_time`, or from the event's arrival if a trusted clock shows that it arrived
+        earlier. If at most 10,000 events follow a stream's latest snapshot, the limits on age and number do not remove
+        them, so that the stream can still be aggregated. The limit on size applies regardless of snapshots.
         """
 
     async def get(self, name: str) -> RetentionPlan:
@@ -685,10 +696,10 @@ class Store(Protocol):
 
     @property
     def history(self) -> str:
-        """The id of the history that the store's positions belong to. Save it with every position that you save.
+        """The id of the history that the store's positions belong to. Save this id with every position you save.
 
-        A new history begins when the store is restored from a backup, recovered on a single node, or dropped and
-        created again, because it may then lack acknowledged events. A remote store returns "" until its first response.
+        A new history begins whenever the store may have lost acknowledged events: when it is restored from a backup,
+        recovered on a single node, or dropped and created again. A remote store returns "" until its first response.
         """
 
     @property
@@ -734,7 +745,10 @@ class Store(Protocol):
 
 
 def documented_by(interface: type) -> Callable[[_Class], _Class]:
-    """A class decorator that copies missing docstrings from an interface which the class cannot inherit from."""
+    """Return a class decorator that copies missing docstrings from `interface`.
+
+    Use it for a class that implements the interface but cannot inherit from it.
+    """
 
     def decorate(cls: _Class) -> _Class:
         for name, member in vars(cls).items():

@@ -1,8 +1,9 @@
-"""Documents that the leader keeps in a store for itself. They are replicated, but no client can read or write them.
+"""Private documents, in which the leader keeps internal state. They are replicated, but hidden from clients.
 
-A document is a snapshot under an id that no client can name (see `PRIVATE_PREFIX`), so it takes no position. Its
-secrets are the snapshot's metadata, which backups leave out. There are two ways to keep a late save from replacing a
-newer one: `PrivateDocument` orders saves by the leader's term, and `RevisedDocuments` uses compare-and-set.
+A document is stored as a snapshot, so it takes up no position in the store. Its id begins with `PRIVATE_PREFIX`, which
+no client may use. The secrets of a document are stored as the snapshot's metadata, which backups leave out. A delayed
+save must not replace a newer save. To prevent that, `PrivateDocument` orders saves by the leader's term, and
+`RevisedDocuments` uses compare-and-set.
 """
 
 from __future__ import annotations
@@ -27,11 +28,11 @@ _NOT_LEADER: Final = "this node is no longer the leader: try again"
 
 
 class PrivateDocument:
-    """A JSON document, for use during one term of this node as the leader. Call `load` first.
+    """A JSON document that this node may use during one of its terms as leader. Call `load` first.
 
-    A node that has lost the leadership forwards its queued commands to the new leader, so a save can arrive late. A
-    late save must not replace a newer one. Each leader therefore saves under a higher version than all leaders before
-    it, and only the highest version counts.
+    A deposed leader forwards its queued commands to the new leader, so a save can arrive late. A late save must not
+    replace a newer one. Each leader therefore saves under a higher version than all earlier leaders, and `load` reads
+    only the highest version.
     """
 
     def __init__(self, context: StoreContext, name: str) -> None:
@@ -43,17 +44,17 @@ class PrivateDocument:
 
     @property
     def writable(self) -> bool:
-        """Whether the store is open, and this node still leads in the same term."""
+        """Whether the store is open, and this node still leads in the term in which this object was created."""
         leadership = self._context.leadership
         return self._context.is_open and leadership.serves and leadership.term == self._term
 
     @property
     def feature_level(self) -> int:
-        """The feature level under which a save would be decided."""
+        """The cluster's feature level, which would apply to a save made now."""
         return self._context.leadership.feature_level
 
     async def load(self) -> tuple[bytes | None, bytes | None]:
-        """The content and the secrets; None for what is missing. Raises Unavailable."""
+        """Return the document's content and its secrets. Either is None if missing. Raises Unavailable."""
         context = self._context
         saved = await context.read_applied(
             partial(context.queries.snapshots, version=None, latest=False), self._id
@@ -77,18 +78,24 @@ class PrivateDocument:
 
 
 class Item(NamedTuple):
-    """An item of a collection: its content and its secrets, both as JSON. A restored item has no secrets."""
+    """An item of a collection: its content and its secrets, both as JSON.
+
+    An item that was restored from a backup has no secrets.
+    """
 
     content: bytes
     secrets: bytes | None
 
 
 class PrivateCollection:
-    """Named items, for use during one term of this node as the leader. Call `load` first, and one `save` at a time.
+    """Named items that this node may use during one of its terms as leader.
 
-    Before the feature level `separate_from`, all items are in the shared document `name`. From then on, each is in a
-    slot of its own: `name/0`, `name/1` and so on. A removal empties a slot instead of deleting it, so that a late save
-    of a former leader cannot bring the item back. Slots are reused, and loading stops at the first unsaved one.
+    Call `load` first, and never run two `save` calls at once.
+
+    Below the feature level `separate_from`, all items share the document `name`. From that level on, each item has its
+    own document, called a slot: `name/0`, `name/1` and so on. Removing an item empties its slot but does not delete it,
+    so that a late save by a former leader cannot bring the item back. Slots are reused, and loading stops at the first
+    slot that was never saved.
     """
 
     def __init__(self, document: Callable[[str], PrivateDocument], name: str, separate_from: int) -> None:
@@ -103,30 +110,31 @@ class PrivateCollection:
 
     @property
     def writable(self) -> bool:
-        """Whether the store is open, and this node still leads in the same term."""
+        """Whether the store is open, and this node still leads in the term in which this object was created."""
         return self._shared.writable
 
     @property
     def separate(self) -> bool:
-        """Whether each item is saved on its own."""
+        """Whether each item is saved in its own slot, rather than in the shared document."""
         return bool(self._slot_of) or self._shared.feature_level >= self._separate_from
 
     async def load(self) -> dict[str, Item]:
-        """All items. Raises Unavailable."""
+        """Load and return all items by name. Raises Unavailable."""
         self._shared_items = _decode(*await self._shared.load())
         items: dict[str, Item] = {}
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # A former leader's last new item may still arrive in this slot. If the same name were saved in another one
-        # first, it would be there twice.
+        # A former leader's late save of a new item may still land in the lowest free slot. Use that slot first, so that
+        # the same name cannot end up in two slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
     async def save(self, changes: Mapping[str, Item | None]) -> None:
-        """Replace items, or remove them with None. Raises Unavailable; those names must then be saved again.
+        """Save the items in `changes`. A value of None removes the item.
 
-        Once the level allows it, this first moves the items of the shared document to slots, even without changes.
+        If the feature level allows slots, any items in the shared document are first moved to slots, even if `changes`
+        is empty. Raises Unavailable, in which case the caller must save the same names again.
         """
         if not self.separate:
             if changes:
@@ -137,7 +145,8 @@ class PrivateCollection:
         if self._shared_items:
             for name, item in self._shared_items.items():
                 await self._save_slot(name, item)
-            await self._shared.save(*_encode({}))  # a crash before this only restarts the move
+            # After a crash before this save, the move to slots simply starts again.
+            await self._shared.save(*_encode({}))
             self._shared_items = {}
         for name, changed in changes.items():
             if changed is not None or name in self._slot_of:
@@ -158,7 +167,8 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        if not self.writable:  # a slot that was loaded just now would belong to a later term
+        # If the term has changed, the slot that was just loaded would accept a save in the new term.
+        if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
         if item is None:
@@ -182,11 +192,14 @@ def _decode(content: bytes | None, secrets: bytes | None) -> dict[str, Item]:
 
 
 Decode = Callable[[bytes | None, bytes | None], T]
-"""Makes a value from the content and the secrets of a document; it gets None for what is missing."""
+"""A function that builds a value from a document's content and secrets. Either argument is None if missing."""
 
 
 class Revision(NamedTuple, Generic[T]):
-    """A document as it was loaded. `number` is 0 if it was never saved. `value` is shared, and must not be changed."""
+    """One revision of a document. `number` is 0 if the document was never saved.
+
+    `value` is shared between callers, and must not be modified.
+    """
 
     document_id: str
     number: int
@@ -195,10 +208,10 @@ class Revision(NamedTuple, Generic[T]):
 
 
 class RevisedDocuments:
-    """The documents of one store that are replaced by compare-and-set, optionally in one step with an append.
+    """The documents of one store that are updated by compare-and-set, optionally atomically with an append.
 
-    The version of the snapshot is the document's revision. A save that is based on an older revision is refused. Each
-    document that was loaded stays in memory, so callers must limit their number.
+    A document's revision is the version of the snapshot that stores it. A save that is based on an older revision is
+    refused. Every loaded document stays in memory, so callers must limit the number of documents.
     """
 
     def __init__(self, context: StoreContext) -> None:
@@ -206,7 +219,10 @@ class RevisedDocuments:
         self._loaded: dict[str, Revision[Any]] = {}
 
     async def load(self, name: str, decode: Decode[T]) -> Revision[T]:
-        """The latest revision that this node knows. It is read again only after a change. Raises Unavailable."""
+        """Return the latest revision of the document that this node knows. Raises Unavailable.
+
+        The revision is cached until the document changes.
+        """
         context, document_id = self._context, PRIVATE_PREFIX + name
         found = self._loaded.get(document_id)
         if found is None or found.number < context.memory.revisions.get(document_id, 0):
@@ -226,7 +242,7 @@ class RevisedDocuments:
         writes: Sequence[TimedWrite] = (),
         urgent: bool = False,
     ) -> None:
-        """Replace the revision `base` and append checked events, all or nothing. See `AppendAndSave`.
+        """Atomically replace the revision `base` and append the already validated `writes`. See `AppendAndSave`.
 
         Raises TooBusy if `base` is outdated, InvalidRequest at feature level 1, and the errors of an append.
         """

@@ -53,7 +53,7 @@ class LocalStore:
         return self._context.memory.deletes
 
     def private_document(self, name: str) -> PrivateDocument:
-        """A document that this node can keep in the store for as long as it is the leader."""
+        """Return a private document, which this node can save in the store during its current term as leader."""
         return PrivateDocument(self._context, name)
 
     @property

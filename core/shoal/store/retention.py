@@ -29,16 +29,16 @@ from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 
 INTERVAL_S: Final = 10.0
 PAUSE_FACTOR: Final = 20
-"""The pause after each evaluation, as a multiple of the time that it took."""
+"""The pause after an evaluation of the policies is at least this many times as long as the evaluation took."""
 MIN_EVENTS: Final = 1_000
 MIN_FRACTION: Final = 16
-"""Fewer than MIN_EVENTS events are removed only if they are at least 1/MIN_FRACTION of their stream.
+"""A removal needs at least MIN_EVENTS events, or at least 1/MIN_FRACTION of the events in the stream.
 
-Small removals are postponed, because each removal causes disk writes.
+Smaller removals are postponed, because each removal causes disk writes.
 """
 
 HELD_S: Final = 600.0
-"""How long a stream is skipped after subscriptions have kept events in it."""
+"""How long retention skips a stream after a subscription's unsettled events have blocked a removal from it."""
 
 NOTES_MAX: Final = 10
 """The maximum number of streams for which a plan explains why old events stay."""
@@ -47,7 +47,10 @@ _log = logging.getLogger("shoal.store")
 
 
 class _Found(NamedTuple):
-    """What a policy removes from one stream. The age limit alone would remove the events before version `recent`."""
+    """The events that a policy removes from one stream.
+
+    `recent` is the first version that the age limit alone would keep.
+    """
 
     stream_id: str
     surplus: Surplus
@@ -65,7 +68,7 @@ class LocalRetention(Retention):
         self._took_s = 0.0
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
-        """Whether the clock was synchronised when a delay of removal by age was last logged. None without a delay."""
+        """Whether the clock was synchronised when `_log_wait` last logged. None if removal by age is not waiting."""
         self._timer = self._loop.call_later(INTERVAL_S, self._poll)
 
     async def set(
@@ -133,7 +136,7 @@ class LocalRetention(Retention):
         return with_conflicts(plan, self._context.memory.state.policies)
 
     async def _obstacle(self, found: _Found, before_us: int) -> str | None:
-        """The reason why expired events of a stream cannot be removed, or None."""
+        """Return the reason why a stream's expired events cannot be removed, or None."""
         stream_id, (first, end, last, _), recent = found
         if (old_end := min(end, recent)) > first:
             unsettled = await backlogs(self._context, stream_id, first, old_end)
@@ -153,14 +156,14 @@ class LocalRetention(Retention):
         return None
 
     def _before_us(self, policy: RetentionPolicy) -> int | None:
-        """The time before which events are too old, or None if age does not count."""
+        """Return the time before which events have expired. None if there is no age limit or no reliable clock."""
         now_us = self._context.steady_us()
         if policy.max_age_ms is None or now_us is None:
             return None
         return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
 
     async def _surpluses(self, policy: RetentionPolicy, before_us: int | None) -> AsyncIterator[_Found]:
-        """What the policy removes from each matching stream."""
+        """Yield the events that the policy would remove from each matching stream."""
         context, after = self._context, None
         system = policy.pattern.startswith("$")
         while True:
@@ -178,7 +181,7 @@ class LocalRetention(Retention):
             after = page.next
 
     async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
-        """What the policy removes from one stream. Raises StreamNotFound, StreamTombstoned."""
+        """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
         context, stream_id, last = self._context, stream.stream_id, stream.version
         end = recent = 0
         if before_us is not None:
@@ -199,7 +202,8 @@ class LocalRetention(Retention):
 
     def _poll(self) -> None:
         context = self._context
-        context.steady_us()  # every node samples its clock, so that a new leader knows whether to trust it
+        # Every node samples its clock, so that it already knows whether the clock is reliable if it becomes leader.
+        context.steady_us()
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
             self._timer = self._loop.call_later(INTERVAL_S, self._poll)
             return
@@ -208,7 +212,7 @@ class LocalRetention(Retention):
         self._evaluation.add_done_callback(self._on_evaluated)
 
     def _log_wait(self) -> None:
-        """Log why removal by age is waiting, whenever the reason changes."""
+        """Log why events cannot be removed by age yet. The message is repeated only when the reason changes."""
         context = self._context
         clock = context.clock_state()
         reason = waiting_reason(clock)
@@ -219,7 +223,7 @@ class LocalRetention(Retention):
             _log.log(logging.INFO if synchronised else logging.WARNING, "store %s: %s", context.name, reason)
 
     def _on_evaluated(self, task: asyncio.Task[None]) -> None:
-        """Schedule the next evaluation, and log the error if this one failed."""
+        """Schedule the next evaluation, and log the error if the evaluation that just ended has failed."""
         self._evaluation = None
         if task.cancelled():
             return

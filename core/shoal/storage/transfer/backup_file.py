@@ -6,9 +6,8 @@
     0, length, Foot               u32, u32, msgpack
     digest                        32 bytes: SHA-256 of everything before
 
-Numbers are little-endian. An incremental backup has the same format, and its transfer begins where the
-previous file ended. Its header names that file by its digest, so a chain of backups can only be restored in
-its original order.
+Numbers are little-endian. An incremental backup has the same format, and begins where the previous file ended.
+The header contains the digest of the previous file, so a chain of backups can only be restored in its original order.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ FORMAT: Final = 1
 DIGEST_BYTES: Final = 32
 NAME_CHARACTERS: Final = 255
 SINCE_CHARACTERS: Final = 7_500
-"""Many proxies refuse a request line of more than 8 KB."""
+"""The maximum length of an encoded `Since` in a URL. Many proxies refuse a request line of more than 8 KB."""
 _LEAD: Final = struct.Struct("<8sI")
 _LENGTH: Final = struct.Struct("<I")
 _PIECE_BYTES: Final = 1024 * 1024
@@ -42,9 +41,8 @@ T = TypeVar("T")
 class BackupHead(msgspec.Struct, frozen=True, array_like=True):
     """The header of a backup file.
 
-    `history` distinguishes nodes or clusters whose positions cannot be compared. `base` is the digest of the
-    file that an incremental backup continues, and `base_name` is that file's name. Both are empty in a full
-    backup.
+    `history` identifies the history of events. Positions from different histories cannot be compared. In an incremental
+    backup, `base` and `base_name` are the digest and the name of the previous file. In a full backup both are empty.
     """
 
     release: str
@@ -55,7 +53,11 @@ class BackupHead(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Foot(msgspec.Struct, frozen=True, array_like=True):
-    """The footer of a backup file: the last log entry included, and where the next increment starts in each store."""
+    """The footer of a backup file.
+
+    `index` is the last log entry that the backup includes. `stores` says where the next incremental backup starts in
+    each store.
+    """
 
     index: int
     stores: tuple[StoreAt, ...]
@@ -89,7 +91,7 @@ def encode_since(since: Since) -> str:
 
 
 def decode_since(text: str) -> Since:
-    """The inverse of `encode_since`. Raises InvalidRequest."""
+    """Decode a URL parameter that `encode_since` produced. Raises InvalidRequest."""
     try:
         return _since_decoder.decode(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     except ValueError as error:
@@ -124,7 +126,7 @@ class BackupWriter:
 
 
 class TrailingDigest:
-    """Checks the digest at the end of a file that comes in pieces."""
+    """Checks the digest at the end of a file while the file arrives in pieces."""
 
     def __init__(self) -> None:
         self._sum = sha256()
@@ -148,10 +150,10 @@ def _framed(content: bytes) -> bytes:
 
 
 class BackupFile:
-    """A backup file that is complete and undamaged. The constructor reads the whole file to verify that.
+    """A backup file that is complete and undamaged. The constructor reads the whole file to verify it.
 
-    `progress` is called with the number of bytes read after each piece. Raises InvalidRequest if the file is not a
-    backup and StorageError if it is damaged or from a later release; both name the file. May also raise
+    `progress` is called with the size in bytes of each piece that is read. Raises InvalidRequest if the file is not a
+    backup, and StorageError if the file is damaged or from a later release. Both errors name the file. May also raise
     OSError.
     """
 
@@ -169,7 +171,7 @@ class BackupFile:
             self.foot = self._decoded(file, Foot)
 
     def chunks(self) -> Iterator[bytes]:
-        """The chunks of its transfer."""
+        """Yield the chunks that the file contains, in order."""
         with self.path.open("rb") as file:
             file.seek(self._first_chunk_at)
             while chunk := self._content(file):
@@ -192,7 +194,7 @@ class BackupFile:
             )
 
     def _verified(self, file: BinaryIO, progress: Callable[[int], None]) -> bytes:
-        """Check the digest at the end of the file against everything before it, and return it."""
+        """Check that the digest at the end of the file matches the preceding bytes, and return the digest."""
         file.seek(0)
         digest = TrailingDigest()
         while piece := file.read(_PIECE_BYTES):
@@ -212,7 +214,7 @@ class BackupFile:
         return file.read(self._length(file))
 
     def _length(self, file: BinaryIO) -> int:
-        """Read the length of the next part."""
+        """Read the length prefix of the next header, chunk or footer."""
         prefix = file.read(_LENGTH.size)
         length = _LENGTH.unpack(prefix)[0] if len(prefix) == _LENGTH.size else self._size
         if file.tell() + length > self._size - DIGEST_BYTES:

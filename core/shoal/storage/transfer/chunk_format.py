@@ -1,9 +1,8 @@
 """The wire format of a Raft snapshot: its chunks, and how both sides read rows. This module opens no files.
 
 A chunk is `SRSC`, its number (u32), a checksum (u64), then the msgpack of one of the structures below. The
-checksum is xxh3 of the body, seeded with xxh3 of the magic and the number, seeded with the previous chunk's checksum.
-That detects a chunk that is changed, truncated, missing or out of order. Numbers are little-endian. The chunks are sent
-in this order:
+checksum is `xxh3(body, seed=xxh3(magic + number, seed=previous chunk's checksum))`. This chaining detects a chunk that
+is changed, truncated, missing or out of order. Numbers are little-endian. The chunks are sent in this order:
 
     Manifest                          chunk 0, which announces the transfer
     Events ...                        by store and position, while the sender keeps working
@@ -12,8 +11,9 @@ in this order:
     Rows ... TableEnd ...             the catalogue's tables (store "")
     End
 
-`tagged` is not sent, because the events contain their tags. `reclaim` ends up empty, because rows that await
-removal are not kept. Tables and columns are read from the file, so a new migration needs no change here.
+The `tagged` table is not sent, because the receiver rebuilds it from the events. The receiver's `reclaim` table ends up
+empty, because the receiver removes deleted rows at once. The names of tables and columns are read from the database,
+so a new migration needs no change here.
 """
 
 from __future__ import annotations
@@ -43,17 +43,17 @@ _NOT_ROW_BY_ROW = ("event", "tagged")
 IDENTITY_KEYS = ("cluster_id", "incarnation", "digest")
 """Keys of the meta tables whose values are specific to each node."""
 MEMBERS_KEYS = ("configuration", "configuration_index", TOKENS)
-"""Keys of the catalogue's meta table for the members and for access to them. Backups omit them."""
+"""Keys of the catalogue's meta table that store the cluster's members and access tokens. Backups omit these keys."""
 
 _encode = msgspec.msgpack.Encoder().encode
 encode_row = _encode
 
 
 class StoreAt(msgspec.Struct, frozen=True, array_like=True):
-    """A store, identified by its name and creating entry. Events up to position `after` are not sent.
+    """A store and the position at which its transfer starts. Events up to position `after` are not sent.
 
-    In a cursor, `mark` is the digest of the event at that position. `size_bytes` is the size of the sender's
-    file.
+    The store is identified by its name and by the index of the log entry that created it. In a receiver's cursor,
+    `mark` is the digest of the event at position `after`. `size_bytes` is the size of the sender's database file.
     """
 
     name: str
@@ -69,9 +69,10 @@ class StoreAt(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Manifest(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Announces a transfer of the state at entry `index` or at a later one, which `TransferState` names.
+    """The first chunk, which announces a transfer.
 
-    In a backup both ids are empty, and the configuration has no members.
+    The transferred state is at or after log entry `index`. The `TransferState` chunk gives the exact entry. In a
+    backup, `cluster_id` and `node_id` are empty, and the configuration has no members.
     """
 
     format: int
@@ -81,14 +82,14 @@ class Manifest(msgspec.Struct, frozen=True, array_like=True, tag=0):
     term: int
     configuration: Configuration
     schemas: tuple[int, int]
-    """Migrations of the catalogue and of the stores."""
+    """The schema versions (numbers of applied migrations) of the catalogue and of the stores."""
     catalog_bytes: int
     stores: tuple[StoreAt, ...]
     configuration_index: int = 0
 
 
 class Events(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """Rows of a store's event table, in order, that come right after position `after`."""
+    """A chunk with the rows of a store's event table that directly follow position `after`, in order."""
 
     name: str
     created_index: int
@@ -107,7 +108,7 @@ class TransferState(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class Rows(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """Rows of another table, in the order of its key."""
+    """A chunk with rows of any table except the event table, in primary key order."""
 
     store: str
     table: str
@@ -115,7 +116,7 @@ class Rows(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class TableEnd(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The table is complete; `digest` is that of all its rows."""
+    """A chunk that marks the end of a table. `digest` covers all rows of the table."""
 
     store: str
     table: str
@@ -134,7 +135,7 @@ _cursor_decoder = msgspec.msgpack.Decoder(tuple[StoreAt, ...])
 
 
 class ChunkWriter:
-    """Numbers the chunks of one transfer."""
+    """Encodes the chunks of one transfer, and gives each chunk its number and checksum."""
 
     def __init__(self) -> None:
         self._number = 0
@@ -186,7 +187,7 @@ def refused(why: str) -> TransferRefused:
 
 
 def mark_of(event: Sequence[Any]) -> bytes:
-    """The digest of an event row. Empty columns added by a later migration do not change it."""
+    """Return the digest of an event row. Trailing NULL columns, which a later migration may add, are ignored."""
     width = len(event)
     while event[width - 1] is None:
         width -= 1
@@ -194,12 +195,15 @@ def mark_of(event: Sequence[Any]) -> bytes:
 
 
 def encode_cursor(stores: Sequence[StoreAt]) -> bytes:
-    """Encode a receiver's progress."""
+    """Encode a cursor, which records how far a receiver has got in each store."""
     return _encode(tuple(stores))
 
 
 def decode_cursor(cursor: bytes | None) -> dict[tuple[str, int], StoreAt]:
-    """Decode a receiver's progress, which is empty for None. Raises TransferRefused."""
+    """Decode a receiver's cursor into its progress in each store. Raises TransferRefused.
+
+    If `cursor` is None, the result is empty.
+    """
     if cursor is None:
         return {}
     try:
@@ -212,7 +216,7 @@ def decode_cursor(cursor: bytes | None) -> dict[tuple[str, int], StoreAt]:
 
 
 def other_tables(connection: apsw.Connection) -> list[str]:
-    """The tables that are sent row by row."""
+    """Return the names of the tables that are sent in `Rows` chunks: all except `event` and `tagged`."""
     names = connection.execute(
         "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%' ORDER BY name"
     )
@@ -220,7 +224,7 @@ def other_tables(connection: apsw.Connection) -> list[str]:
 
 
 def columns(connection: apsw.Connection, table: str) -> int:
-    """How many columns a table has."""
+    """Return the number of columns in a table."""
     return len(list(connection.execute("SELECT 1 FROM pragma_table_info(?)", (table,))))
 
 
@@ -239,7 +243,7 @@ def rows_of(
 
 
 class TableDigest:
-    """SHA-256 over rows in order."""
+    """Computes a SHA-256 digest over a sequence of rows."""
 
     def __init__(self) -> None:
         self._sum = sha256()
@@ -263,5 +267,8 @@ def digest_of(connection: apsw.Connection, table: str) -> bytes:
 
 
 def whole_digest(state: TransferState, ends: Sequence[TableEnd]) -> bytes:
-    """Return the digest of the state at one entry. Events are covered by the chain values in the stream tables."""
+    """Return the digest of the whole transferred state.
+
+    Events are covered indirectly, by the hash chain values that the stream tables contain.
+    """
     return sha256(_encode((state, tuple(ends)))).digest()

@@ -1,9 +1,9 @@
-"""Compaction of databases created by the first release, whose files cannot shrink.
+"""Compacts the databases that shoal's first release created, because their files cannot shrink.
 
-When much of one file is free, all databases are copied to files that can shrink. The copy becomes the next
-generation and is made while appends continue. It catches up from the journal, so the writer thread only has
-to replay the last few entries and switch over. After `write_intent` the copy is authoritative, even if power
-fails (shoal.storage.transfer.install).
+When much of one file is free space, all databases are copied to files that can shrink. Appends continue while the copy
+is made, and the copy becomes the next generation of databases. The copy catches up from the journal, so the writer
+thread only has to replay the last few entries and switch over. After `write_intent` the copy is authoritative, even if
+power fails (shoal.storage.transfer.install).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from shoal.storage.transfer.live_copy import Copy, CopyStopped
 LEAST_BYTES = 1024 * 1024
 """A file with less free space than this does not trigger compaction."""
 FREE_SHARE = 4
-"""At least 1 / FREE_SHARE of a file must be free."""
+"""A file triggers compaction only if at least 1 / FREE_SHARE of its size is free space."""
 RETRY_S = 60.0
 """The delay before a failed copy is retried."""
 
@@ -36,7 +36,10 @@ _log = logging.getLogger("shoal.node")
 
 
 class Compaction:
-    """Compacts one node's databases when needed. Hold `undisturbed` to keep the files from being replaced."""
+    """Compacts one node's databases when needed.
+
+    The files are not replaced while another task holds the lock `undisturbed`.
+    """
 
     def __init__(
         self,
@@ -67,7 +70,7 @@ class Compaction:
         self._next_generation = threading.Lock()
 
     def committed(self) -> None:
-        """Called after a commit, which may have freed much space."""
+        """Start a compaction if a file has enough free space. Called after each database commit."""
         if self._task is not None or self._retry_timer is not None or self._stopping:
             return
         stores = tuple(self._engine.stores.values())
@@ -75,7 +78,7 @@ class Compaction:
             self._task = self._loop.create_task(self._run())
 
     def stop_for_install(self) -> None:
-        """Stop copying, because another node's databases will be the next generation. Blocks until stopped."""
+        """Stop compacting, because a Raft snapshot is about to replace the databases. Blocks until stopped."""
         self._stopping = True
         if not self._stopped_for_install:
             self._next_generation.acquire()
@@ -112,7 +115,8 @@ class Compaction:
         if not self._next_generation.acquire(blocking=False):
             return
         if self._free_space.full is not None:
-            self._free_space.release_reserve()  # appends are refused anyway, and this is what frees space
+            # Appends are already refused, and compaction will free space, so it may use the reserve.
+            self._free_space.release_reserve()
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:
             await self._writer.commit_and(copy.begin)

@@ -1,9 +1,9 @@
 """Sends a Raft snapshot: reads the databases as chunks, without a dump file and without blocking the writer.
 
-Events are immutable, so they are sent in position order, in short reads, while the node keeps working. The
-rest must reflect a single log entry. For that, `hold` runs on the writer thread directly after a commit
-(`Writer.commit_and`) and opens a read transaction on each database before anything else can commit. This
-gives a consistent view of all files, and the writer continues immediately.
+Events are immutable, so they are sent in position order, in short reads, while the node keeps working. All other tables
+must reflect a single log entry. To achieve that, `Exporter.hold` runs on the writer thread directly after a commit
+(`Writer.commit_and`). It opens a read transaction on each database before anything else can commit. These transactions
+give a consistent view of all files, and the writer continues immediately.
 """
 
 from __future__ import annotations
@@ -49,19 +49,21 @@ from shoal.storage.transfer.chunk_format import (
 CACHE_BYTES = 512 * 1024
 _CATALOG = (CATALOG_STORE, 0)
 CAUGHT_UP_EVENTS = 5_000
-"""After a pass with at most this many events, the remainder is small enough for the read transactions."""
+"""`Exporter.events` ends after a pass over the stores that sent at most this many events.
+
+`rest` sends the remainder.
+"""
 
 
 class Exporter:
-    """One transfer to one receiver: `begin`, `events`, `hold`, `rest`, `close`, in that order.
+    """One transfer to one receiver. Call `begin`, `events`, `hold`, `rest` and `close`, in that order.
 
-    All methods except `hold` run on a worker thread, one call at a time, and the caller pulls the chunks.
-    After `hold`, the WALs cannot be truncated until `rest` finishes or `close` is called. The caller must
-    therefore call `close` if the receiver stalls for some seconds; the receiver later resumes from its
-    cursor.
+    All methods except `hold` run on a worker thread, one call at a time, and the caller pulls the chunks. After `hold`,
+    the WALs cannot be truncated until `rest` finishes or `close` is called. The caller must therefore call `close` if
+    the receiver stalls for some seconds; the receiver later resumes from its cursor.
 
-    An `anonymous` transfer is for a backup. It names neither the cluster, nor the node, nor the members, and it
-    leaves out the secrets of private documents (shoal.store.documents).
+    An `anonymous` transfer is for a backup. It omits the cluster id, the node id, the members, and the secrets of
+    private documents (shoal.store.documents).
     """
 
     def __init__(self, engine: Engine, *, anonymous: bool = False) -> None:
@@ -112,9 +114,10 @@ class Exporter:
                     yield chunk
 
     def hold(self) -> None:
-        """Pin the state that was just committed, for `rest`. Must run on the writer thread, so nothing is applied.
+        """Pin the state that was just committed, so that `rest` can read it.
 
-        Raises StorageError if a database is not committed, and TooBusy if the schemas differ from the manifest's.
+        Must run on the writer thread, so that no entry is applied meanwhile. Raises StorageError if a database has
+        uncommitted changes, and TooBusy if the schemas differ from those in the manifest.
         """
         engine = self._engine
         if engine.oldest_committed != engine.applied_index:
@@ -132,7 +135,7 @@ class Exporter:
         self._state = TransferState(engine.applied_index, engine.applied_term, configuration, index, stores)
 
     def rest(self) -> Iterator[bytes]:
-        """Yield the state pinned by `hold`. Raises TooBusy if it prevents WAL truncation for too long."""
+        """Yield the chunks of the state that `hold` pinned. Raises TooBusy if a WAL grows too large meanwhile."""
         state = self._held
         yield self._writer.write(state)
         ends: list[TableEnd] = []
@@ -149,12 +152,12 @@ class Exporter:
 
     @property
     def index(self) -> int:
-        """The log entry that the transfer reflects."""
+        """The index of the last log entry that the transferred state includes."""
         return self._held.index
 
     @property
     def cursor(self) -> tuple[StoreAt, ...]:
-        """The receiver's progress in the existing stores after `rest`. A later transfer can start from it."""
+        """The last event sent from each store, once `rest` has finished. A later transfer can start from there."""
         keys = [store.key for store in self._held.stores]
         return tuple(StoreAt(*key, self._sent.get(key, 0), self._marks.get(key, b"")) for key in keys)
 
@@ -184,9 +187,11 @@ class Exporter:
         return list(catalog.execute("SELECT name, created_index FROM store ORDER BY name"))
 
     def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
-        """Choose where to start: after the receiver's last event, unless that event differs from ours.
+        """Choose the position at which a store's transfer starts.
 
-        If we no longer have that event, it was removed with its stream, which does not invalidate the others.
+        The transfer starts after the receiver's last event. If the local event at that position is different, the
+        transfer starts from the beginning. A missing local event does not count as different, because it was deleted
+        with its stream and the other events are still valid.
         """
         connection = self._connection(self._engine.file_of(name, created_index))
         had = there.get((name, created_index), StoreAt(name, created_index))
@@ -239,7 +244,7 @@ class Exporter:
             )
 
     def _configuration(self, meta: dict[str, Any]) -> tuple[Configuration, int]:
-        """The configuration at the last applied entry. It has no members if none was applied."""
+        """Return the last applied Raft configuration and its index, or an empty configuration and 0."""
         stored = meta.get("configuration")
         if stored is None:
             return Configuration(), 0
@@ -249,7 +254,10 @@ class Exporter:
         return configuration, int(meta["configuration_index"])
 
     def _file(self, store: StoreAt) -> Path:
-        """Return the store's pinned file, which compaction may have replaced, or else its current file."""
+        """Return the path of the store's database file.
+
+        After `hold`, this is the pinned file, even if compaction has replaced it since.
+        """
         return self._held_files.get(store.key) or self._engine.file_of(*store.key)
 
     def _connection(self, path: Path) -> apsw.Connection:

@@ -1,7 +1,7 @@
 """Receives a Raft snapshot and builds the next generation of databases from its chunks.
 
-The generation in use is not touched meanwhile. After a crash the transfer resumes from what the new
-generation holds: events are kept, and all other tables are sent again. `finish` installs it
+The generation in use is not touched meanwhile. After a crash the transfer resumes: the events already received are
+kept, and all other tables are sent again. `Importer.finish` installs the new generation
 (shoal.storage.transfer.install).
 """
 
@@ -44,10 +44,11 @@ from shoal.storage.transfer.install import Install, complete, write_intent
 class Importer:
     """One incoming transfer, which may span reconnects and restarts. Use it from one thread at a time.
 
-    `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull if
-    there is no space. Both leave the state in use unchanged. After any other error the node must stop.
+    `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull if there is no
+    space. Both errors leave the databases in use unchanged. After any other error the node must stop.
 
-    `replaces` is the generation in use, if the caller knows it. A directory that is being filled has none.
+    `replaces` names the generation in use. If it is omitted, the name is read from the data directory. Pass it for a
+    data directory that is still being filled and has no current generation.
     """
 
     def __init__(
@@ -90,7 +91,7 @@ class Importer:
         self._incoming.close()
 
     def abandon(self) -> None:
-        """Stop and remove the received data, because log entries from the leader are sufficient."""
+        """Stop the transfer and remove the received data. Used when the leader's log is enough to catch up."""
         self.close()
         self._incoming.abandon()
 
@@ -99,8 +100,8 @@ class Importer:
     def feed(self, chunk: bytes, *, events_only: bool = False) -> None:
         """Process the next chunk. After an error, only the first chunk of a transfer is accepted.
 
-        `events_only` skips the other tables and the end marker. It is for a transfer that a later one
-        continues.
+        With `events_only`, the chunks of the other tables and the end marker are skipped. Use it when a later transfer
+        will continue this transfer.
         """
         try:
             with self._refusing():
@@ -138,7 +139,8 @@ class Importer:
         try:
             yield
         except (apsw.Error, OSError) as error:
-            causes = (error, error.__context__)  # SQLite may have ended the transaction that was to be undone
+            # SQLite may already have rolled back, in which case a failed rollback hides the real error.
+            causes = (error, error.__context__)
             if any(cause is not None and is_disk_full(cause) for cause in causes):
                 raise self._full() from error
             if isinstance(error, apsw.ConstraintError | apsw.MismatchError):
@@ -174,7 +176,7 @@ class Importer:
         self._incoming.begin(manifest)
 
     def _begin_state(self, state: TransferState) -> None:
-        """Prepare to receive everything but events again, and remove stores that were dropped in the meantime."""
+        """Clear all tables except the events, and remove the stores that the sender has dropped meanwhile."""
         incoming = self._incoming
         keys = [store.key for store in state.stores]
         if len({name for name, _ in keys}) != len(keys):
@@ -213,8 +215,8 @@ class Importer:
     def finish(self, journal: Journal) -> tuple[int, int]:
         """Verify, sync and install the new generation. Returns the index and term of its last entry.
 
-        The engine of the old generation must be closed; its uncommitted changes are no longer needed.
-        Afterwards the journal begins after that entry, or keeps the entries that follow it. After DiskFull or
+        The engine of the old generation must be closed; its uncommitted changes are no longer needed. Afterwards the
+        journal continues from the returned entry, and may keep later entries that it already has. After DiskFull or
         TransferRefused the old engine can be reopened unchanged.
         """
         state = self._require_complete()
@@ -287,9 +289,10 @@ def understands(manifest: Manifest) -> bool:
 
 
 class ManifestOnly:
-    """Replaces `Importer` on a witness, which needs no databases, only the new start of its journal.
+    """Takes the place of `Importer` on a witness, which has no databases.
 
-    The entries that the witness skips are missing only on the witness; see docs/design/raft.md.
+    A witness uses only the manifest, to learn where its journal must restart. The entries that the witness skips still
+    exist on other members; see docs/design/raft.md.
     """
 
     def __init__(self, manifest: Manifest) -> None:
@@ -298,8 +301,8 @@ class ManifestOnly:
     def finish(self, journal: Journal) -> tuple[int, int]:
         """Restart the journal after the manifest's entry, and return that entry's index and term.
 
-        Raises TransferRefused if the journal already holds the entry and so lacks nothing, DiskFull (nothing
-        has changed) or OSError (the node must stop).
+        Raises TransferRefused if the journal has already reached the entry. Raises DiskFull, in which case nothing has
+        changed, and OSError, in which case the node must stop.
         """
         manifest = self._manifest
         if manifest.index < journal.first_index or journal.term_at(manifest.index) == manifest.term:
@@ -314,7 +317,7 @@ class ManifestOnly:
 
 
 def for_a_witness(chunk: bytes, cluster_id: str | None, own: Own) -> ManifestOnly | None:
-    """The receiver for a first chunk whose configuration lists this node as a witness, otherwise None.
+    """Return a `ManifestOnly` receiver if the first chunk lists this node as a witness, otherwise None.
 
     Raises TransferRefused if the chunk is invalid or belongs to another cluster.
     """

@@ -1,4 +1,4 @@
-"""A database that is filled from a Raft snapshot, then completed and verified. Nothing else has it open."""
+"""A database file that is filled from a Raft snapshot and then verified. No other connection has it open."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class Incoming:
         marks = ",".join("?" * self._columns[table])
         # An event may reuse the id of a deleted event that was sent earlier, which it then replaces.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
-        with self.connection:  # all of them or none
+        with self.connection:  # insert all rows or none
             self.connection.executemany(sql, rows)
 
     def digest_of(self, table: str) -> bytes:
@@ -87,7 +87,7 @@ class Incoming:
         return digest_of(self.connection, table)
 
     def put_identity(self, cluster_id: str, incarnation: bytes) -> None:
-        """Record which node owns the file, since the sender does not include that."""
+        """Write this node's cluster id and incarnation to the file, because the sender omits them."""
         self._begin()
         own = {"cluster_id": cluster_id, "incarnation": incarnation.hex()}
         digest = meta_digest({**self._meta(), **own})
@@ -135,7 +135,7 @@ class IncomingCatalog(Incoming):
     """The incoming catalogue. During the transfer, it lists the stores whose files have been created."""
 
     def stores(self) -> list[tuple[str, int]]:
-        """Names and creating entries of the stores, sorted."""
+        """Return the name of each store and the index of the entry that created it, sorted."""
         return sorted(
             (str(name), int(index))
             for name, index in self.connection.execute("SELECT name, created_index FROM store")
@@ -157,19 +157,22 @@ class IncomingCatalog(Incoming):
 
 
 class IncomingStore(Incoming):
-    """A store's file."""
+    """The incoming database file of one store."""
 
     def __init__(self, path: Path, migrations: tuple[str, ...], *, vfs: str | None) -> None:
         super().__init__(path, migrations, vfs=vfs)
         self._last = self.last()[0]
 
     def last(self) -> tuple[int, bytes]:
-        """Position and digest of the last event."""
+        """Return the position and the digest of the last event, or (0, b"") if there is no event."""
         row = self.connection.execute("SELECT * FROM event ORDER BY position DESC LIMIT 1").fetchone()
         return (0, b"") if row is None else (int(row[_POSITION_COLUMN]), mark_of(row))
 
     def begin_after(self, after: int) -> None:
-        """Expect the next event after position `after`, which is the last stored position, or 0 to start over."""
+        """Prepare to receive the events that follow position `after`.
+
+        `after` must be the last stored position, or 0 to discard the stored events and start over.
+        """
         self._last = self.last()[0]
         if after == 0 and self._last:
             self._begin()
@@ -196,7 +199,7 @@ class IncomingStore(Incoming):
             )
 
     def derive(self) -> None:
-        """Rebuild the derived data: remove deleted rows, index the tags and count the names."""
+        """Rebuild the derived data: remove deleted events, index the tags, and count events per type and tag."""
         self._begin()
         execute = self.connection.execute
         execute(
@@ -213,7 +216,7 @@ class IncomingStore(Incoming):
         self.commit()
 
     def _remove_deleted(self) -> None:
-        """Remove events that were deleted since they were sent, and keep their ids as the sender does."""
+        """Remove the events that were deleted after they were sent. Record their ids, as the sender does."""
         meta = self._meta()
         state = StoreState(0, int(meta.get("epoch_us", 0)), int(meta.get("deleted_ids", 0)))
         execute = self.connection.execute
@@ -232,7 +235,7 @@ class IncomingStore(Incoming):
                 (last,) = rows[-1]
                 keep_ids(self.connection, number, deleted, state, last)
                 execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, last))
-                self.commit()  # limits the WAL; a crash between commits starts over
+                self.commit()  # Committing limits the size of the WAL. After a crash, this step starts over.
                 self._begin()
 
     def verify(self, found: Verification) -> None:
@@ -251,5 +254,5 @@ class IncomingStore(Incoming):
             pairs = [(numbers.get(tag), position) for position, raw in rows for tag in set(decode_tags(raw))]
             self.connection.executemany("INSERT INTO tagged VALUES (?, ?)", pairs)
             after, _ = rows[-1]
-            self.commit()  # limits the WAL; a crash between commits starts over
+            self.commit()  # Committing limits the size of the WAL. After a crash, this step starts over.
             self._begin()

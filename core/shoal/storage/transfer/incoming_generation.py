@@ -1,4 +1,4 @@
-"""The generation of databases that is built from a Raft snapshot, and resumed after a restart."""
+"""The generation of databases that is built from a Raft snapshot. Building resumes after a restart."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shoal.storage.transfer.install import empty
 
 COMMIT_BYTES = 8 * 1024 * 1024
 HEADROOM_BYTES = CHECKPOINT_BYTES + COMMIT_BYTES
-"""The space needed in addition to the databases, for the WAL of the one being written."""
+"""The disk space needed in addition to the databases, for the WAL of the database that is being written."""
 
 StoreKey = tuple[str, int]
 
@@ -27,7 +27,7 @@ StoreKey = tuple[str, int]
 class IncomingGeneration:
     """The files of the generation being built.
 
-    Committed events survive a crash, and the catalogue lists the files that have been started.
+    Committed events survive a crash. The catalogue lists the store files that have been created so far.
     """
 
     def __init__(self, files: Files, places: Places, replaces: str, *, vfs: str | None) -> None:
@@ -42,7 +42,7 @@ class IncomingGeneration:
         self._resume()
 
     def _resume(self) -> None:
-        """Resume the work of an earlier process, or start again if its files cannot be read."""
+        """Reopen the files that an earlier process left behind, or discard them if they cannot be read."""
         if not (self.directory / CATALOG).exists():
             self.abandon()
             return
@@ -65,7 +65,7 @@ class IncomingGeneration:
         return self._catalog
 
     def begin(self, manifest: Manifest) -> None:
-        """Create the missing files, and prepare the existing ones for resuming."""
+        """Create the missing database files, and prepare the existing files so that the transfer can resume."""
         catalog_schema, store_schema = manifest.schemas
         if self._catalog is not None:
             self._catalog.rollback()
@@ -87,7 +87,10 @@ class IncomingGeneration:
         return IncomingCatalog(self.directory / CATALOG, CATALOG_MIGRATIONS[:schema], vfs=self._vfs)
 
     def open_store(self, key: StoreKey, schema: int) -> IncomingStore:
-        """Return a store's file, creating it with `schema` migrations if needed. Raises TransferRefused if invalid."""
+        """Return a store's database, and create it at schema version `schema` if it does not exist.
+
+        Raises TransferRefused if `key` is invalid.
+        """
         found = self.stores.get(key)
         if found is None:
             name, created_index = key
@@ -111,13 +114,16 @@ class IncomingGeneration:
                 self._files.unlink(path.parent / name)
 
     def store(self, key: StoreKey) -> IncomingStore:
-        """A store. Raises TransferRefused if there is none."""
+        """Return the database of the store with this key. Raises TransferRefused if there is no such store."""
         if key not in self.stores:
             raise refused(f"there is no store {key[0]!r} of entry {key[1]}")
         return self.stores[key]
 
     def database(self, name: str) -> Incoming:
-        """A store by its name, or the catalogue. Raises TransferRefused if there is none."""
+        """Return the database of the named store, or the catalogue if `name` is `CATALOG_STORE`.
+
+        Raises TransferRefused if there is no such database.
+        """
         if name == CATALOG_STORE:
             return self.catalog
         for (each, _), store in self.stores.items():
@@ -130,7 +136,7 @@ class IncomingGeneration:
         return [*self.stores.values(), self.catalog]
 
     def cursor(self) -> list[StoreAt]:
-        """The progress of each store. Everything that it covers is committed."""
+        """Commit the received events, and return the last position and event digest of each store."""
         self.commit_stores()
         return [StoreAt(*key, *store.last()) for key, store in sorted(self.stores.items())]
 
@@ -142,11 +148,11 @@ class IncomingGeneration:
     # -- files -----------------------------------------------------------------------------------
 
     def path_of(self, key: StoreKey) -> Path:
-        """A store's file."""
+        """Return the path of a store's database file."""
         return self._places.of_store(self.generation, key[0]) / store_file(*key)
 
     def missing_bytes(self, manifest: Manifest) -> dict[Path, int]:
-        """The bytes still to be written to each disk. A disk is identified by a directory on it."""
+        """Return how many bytes must still be written to each disk. Each key is a directory on that disk."""
         planned = [(self.directory / CATALOG, manifest.catalog_bytes)]
         planned += [(self.path_of(plan.key), plan.size_bytes) for plan in manifest.stores]
         disks: dict[int, Path] = {}
@@ -173,7 +179,10 @@ class IncomingGeneration:
                 self._files.sync_dir(each)
 
     def old_stores(self) -> list[StoreKey]:
-        """Return the stores of the replaced generation, including any whose creation it had not committed."""
+        """Return the stores that may have files in the generation being replaced.
+
+        The incoming stores are included, because the old catalogue may not have committed their creation.
+        """
         path = self._places.directory(self.replaces) / CATALOG
         if not path.exists():
             return []

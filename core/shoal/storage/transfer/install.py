@@ -1,8 +1,8 @@
-"""Replaces the old generation of databases with a complete new one, and adjusts the journal to it.
+"""Replaces the old generation of databases with a complete new one, and resets the journal to match.
 
-Several files change, so an intent record is first written to `db/INSTALL`, atomically and durably. That is
-the commit point between the old state and the new. Every later step is idempotent, and a start after a power
-cut repeats all of them.
+Several files change, so an intent record is first written to `db/INSTALL`, atomically and durably. That write is the
+commit point between the old state and the new. Every later step is idempotent, and a node that starts after a power cut
+repeats all of these steps.
 """
 
 from __future__ import annotations
@@ -21,13 +21,17 @@ from shoal.storage.journal.journal import Journal
 
 INSTALL = "INSTALL"
 HOLLOW = "HOLLOW"
-"""A marker file: the databases were quarantined, and the node has none until it installs a copy of the leader's."""
+"""The name of a marker file.
+
+It means that the databases were quarantined, and the node awaits a copy from the leader.
+"""
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True):
-    """The intent record: `generation`, which is durable up to entry `index`, supersedes `replaces`.
+    """The intent record, which says that `generation` supersedes the generation `replaces`.
 
-    `old_stores` lists the stores whose old files may be in their own directories.
+    The new generation is durable up to log entry `index`. `old_stores` lists the stores whose old files must be
+    removed. These files may be in separate, per-store directories.
     """
 
     index: int
@@ -62,9 +66,9 @@ def pending_install(files: Files, places: Places) -> Install | None:
 
 
 def complete(files: Files, places: Places, journal: Journal, install: Install) -> None:
-    """Carry out `db/INSTALL`, wherever it was interrupted. The old generation must be closed.
+    """Carry out the install that `db/INSTALL` describes, even if an earlier attempt was interrupted.
 
-    Raises DiskFull or OSError, in which case the next start resumes the install.
+    The old generation must be closed. Raises DiskFull or OSError, in which case the next start resumes the install.
     """
     journal.reset_to(install.index, install.term, install.configuration, install.configuration_index)
     write_current(files, places.root, install.generation)

@@ -27,7 +27,7 @@ CACHE_BYTES = 2 * 1024 * 1024
 STEPS = 50_000
 """The number of SQLite virtual machine steps between checks of whether copying may continue."""
 LAST_ENTRIES = 200
-"""How many entries may be left for the writer thread to replay."""
+"""The copy has caught up once it lacks at most this many entries. The writer thread replays the rest."""
 ROUNDS = 20
 
 
@@ -36,11 +36,11 @@ class CopyStopped(Exception):
 
 
 class Copy:
-    """One copy. Call `begin`, `make`, `take_over` and `remove_old` in that order, and always `close`.
+    """One attempt to copy the databases.
 
-    `begin` and `take_over` run on the writer thread directly after a commit, the others on another thread.
-    Each may raise CopyStopped, which leaves the databases in use unchanged. After any other error the node
-    must stop.
+    Call `begin`, `make`, `take_over` and `remove_old` in that order, and always call `close`. `begin` and `take_over`
+    run on the writer thread directly after a commit. The other methods run on another thread. Each method may raise
+    CopyStopped, which leaves the databases in use unchanged. After any other error the node must stop.
     """
 
     def __init__(
@@ -136,7 +136,7 @@ class Copy:
         vfs = self._engine.settings.vfs
         with closing(open_connection(source, cache_bytes=CACHE_BYTES, vfs=vfs, read_only=True)) as connection:
             if connection.pragma("auto_vacuum") == 0:
-                # This applies to the copy. A copy of a newer file inherits the setting.
+                # This pragma affects the copy. If the source already uses auto_vacuum, the copy inherits it.
                 connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
             connection.set_progress_handler(lambda: self._stop_reason(source) is not None, STEPS)
             try:
@@ -157,7 +157,10 @@ class Copy:
             self._files.close(fd)
 
     def _stop_reason(self, source: Path) -> str | None:
-        """The reason to stop copying, if any. A file's WAL cannot be truncated while the file is being read."""
+        """Return the reason to stop copying, or None to continue.
+
+        The size of the WAL is checked because a WAL cannot be truncated while its database is being read.
+        """
         wal = source.with_name(source.name + "-wal")
         if self._stopping():
             return "the node is closing, or is receiving a Raft snapshot"
@@ -201,10 +204,10 @@ class Copy:
     def remove_old(self) -> None:
         """Remove the files of the replaced generation.
 
-        Until `db/INSTALL` is removed too, a restart replays the entries after the copy, so the journal keeps
-        them.
+        The journal keeps the entries that are newer than the copy until `db/INSTALL` is removed too, because a restart
+        before then replays them.
         """
-        # Forget the plan first, so that `close` cannot remove the live copy if this fails.
+        # Clear the plan first, so that `close` cannot remove the copy now in use if the removal below fails.
         install, self._install = self._planned, None
         remove_replaced(self._files, self._places, install)
         self._engine.copied_after = MAX_VERSION
@@ -219,7 +222,7 @@ class Copy:
 
     @contextmanager
     def _or_stopped(self) -> Iterator[None]:
-        """Treat a full disk or a store's missing files as a reason to stop and copy later."""
+        """Raise CopyStopped instead of an error caused by a full disk, or by creating or dropping a store."""
         try:
             yield
         except (apsw.Error, OSError) as error:

@@ -1,5 +1,5 @@
-"""What all parts of a store share.
+"""Code that all parts of a store share.
 
-This covers the ports to consensus and storage, checks of arguments, paging, and limits on scans. Nothing here imports
-another part of the store.
+The package contains the interfaces to consensus and storage, argument checks, paging, and limits on scans. Nothing here
+imports another part of the store.
 """

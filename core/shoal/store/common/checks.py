@@ -13,7 +13,7 @@ V = TypeVar("V")
 
 
 def check_expected_version(value: Any) -> None:
-    """Accept -1, -2, -4 or an exact version. Raises InvalidRequest."""
+    """Raise InvalidRequest unless `value` is NO_STREAM, ANY_VERSION, STREAM_EXISTS or an exact version."""
     if type(value) is not int or (value < 0 and value not in (NO_STREAM, ANY_VERSION, STREAM_EXISTS)):
         raise InvalidRequest(
             "expected_version must be -1 (no stream), -2 (any), -4 (stream exists) or a version",
@@ -32,7 +32,7 @@ def check_event_count(count: int, limits: Limits, pointer: str) -> None:
 
 
 def check_writes(stream_ids: Sequence[str], event_count: int, limits: Limits) -> None:
-    """Check the limits of an append that has one write for each of `stream_ids`. Raises InvalidRequest."""
+    """Raise InvalidRequest unless a multi-stream append is within the limits and names each stream once."""
     if not stream_ids:
         raise InvalidRequest("an append needs at least one write", pointer="/writes")
     if len(stream_ids) > limits.writes_per_append:
@@ -64,16 +64,16 @@ def check_flag(name: str, value: object) -> None:
 
 
 def page_size(name: str, requested: Any, limits: Limits) -> int:
-    """The size of a page: the requested size, capped at the node's limit.
+    """Return the requested page size, capped at the node's limit.
 
-    Raises InvalidRequest if the argument is not a positive number.
+    Raises InvalidRequest if `requested` is not a positive integer.
     """
     check_range(name, requested, 1, MAX_VERSION)
     return min(int(requested), limits.page_events)
 
 
 def check_each(values: Any, kind: type | tuple[type, ...], pointer: str) -> None:
-    """Accept a list or tuple whose items are all of one of the types in `kind`. Raises InvalidRequest."""
+    """Raise InvalidRequest unless `values` is a list or tuple whose items are all instances of `kind`."""
     if not isinstance(values, (list, tuple)):
         raise InvalidRequest(f"{pointer} must be a list, not {type(values).__name__}", pointer=pointer)
     for index, value in enumerate(values):
@@ -84,7 +84,7 @@ def check_each(values: Any, kind: type | tuple[type, ...], pointer: str) -> None
 
 
 def check_events(events: Any, limits: Limits) -> None:
-    """Accept a list or tuple of pairs (stream id, version). Raises InvalidRequest."""
+    """Raise InvalidRequest unless `events` is a list or tuple of (stream id, version) pairs."""
     check_each(events, (list, tuple), "/events")
     for index, event in enumerate(events):
         where = f"/events/{index}"
@@ -103,5 +103,8 @@ def is_backward(direction: Any) -> bool:
 
 
 def plain_version(value: V) -> V | int:
-    """Convert the result of an append, which callers may pass as any version, to a plain int. Other values stay."""
+    """Return the version of an `Appended` result as a plain int, and any other value unchanged.
+
+    Callers may pass the result of an append wherever a version is expected.
+    """
     return value.version if isinstance(value, Appended) else value

@@ -1,6 +1,7 @@
-"""Pages of results: their size, and how to continue after one.
+"""Helpers for paged reads: limiting the size of a page, and continuing with the next page.
 
-A page is also limited in bytes, because ten thousand events of 4 MiB would not fit in the memory of a board.
+A page is limited in bytes as well as in events, because ten thousand events of 4 MiB would not fit in the memory of a
+board.
 """
 
 from __future__ import annotations
@@ -25,10 +26,11 @@ PAGE_OF_ALL: Final = 10_000
 async def follow(
     read: Callable[[Cursor, int], Awaitable[tuple[list[T], Cursor | None]]], start: Cursor, count: int | None
 ) -> list[T]:
-    """Collect up to `count` items (None: all) from several pages, because a page may have fewer than requested.
+    """Read pages until `count` items are collected, or all items if `count` is None.
 
-    `read` takes a cursor and a count, and returns a page and the next cursor, which is None at the end. If `count` is
-    a DefaultCount and items are left out, the caller gets a TruncatedReadWarning.
+    A page may have fewer items than requested. `read` takes a cursor and a count, and returns a page and the next
+    cursor, which is None at the end. If `count` is a DefaultCount and items are left out, a TruncatedReadWarning is
+    issued.
     """
     is_default = isinstance(count, DefaultCount)
     if count is not None and is_default:
@@ -40,7 +42,7 @@ async def follow(
         found += more
         if cursor == before:  # the cursor did not advance, so the loop would never end
             return found
-    # With a filter, a next page does not prove that another item matches.
+    # In a filtered read the remaining pages may all be empty, so look for one more item before warning.
     if is_default and cursor is not None and await follow(read, cursor, 1):
         warn_caller(
             TruncatedReadWarning(
@@ -52,7 +54,7 @@ async def follow(
 
 
 def following(page: EventsPage, direction: Direction) -> int | None:
-    """The `after` for the next page over all streams, or None at the end."""
+    """Return the `after` argument for the page that follows `page`, or None if `page` is the last."""
     done = page.next <= 1 if direction == "backward" else page.next >= page.head
     return None if done else page.next
 
@@ -60,7 +62,7 @@ def following(page: EventsPage, direction: Direction) -> int | None:
 async def events_of(
     pages: AsyncGenerator[tuple[list[Event], int | None], None],
 ) -> AsyncIterator[Event | CaughtUp]:
-    """The events in the pages of a tail, and CaughtUp after the first page that comes with the store's head."""
+    """Yield the events from the pages of a tail, and one CaughtUp when a page first reaches the store's head."""
     caught_up = False
     async with aclosing(pages):
         async for page, head in pages:
@@ -72,7 +74,10 @@ async def events_of(
 
 
 def take(rows: Iterable[Any], max_bytes: int) -> tuple[list[Row], bool]:
-    """Take rows until their size exceeds `max_bytes`, but at least one. Also returns whether the size was exceeded."""
+    """Take rows up to and including the row with which their total size exceeds `max_bytes`.
+
+    Returns the rows, and whether `max_bytes` was exceeded.
+    """
     taken: list[Row] = []
     size = 0
     for row in rows:

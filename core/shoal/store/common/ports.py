@@ -46,7 +46,7 @@ class Consensus(Protocol):
 
     @property
     def serves(self) -> bool:
-        """Whether this node is the leader and has delivered every entry that was committed before its election."""
+        """Whether this node is the leader and has passed on all entries committed before its election."""
 
     @property
     def leader(self) -> str | None:
@@ -57,7 +57,7 @@ class Consensus(Protocol):
         """The current term."""
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """The index of the entry that must be applied before a read. Raises NoLeader.
+        """Return the index of the entry that must be applied before a read. Raises NoLeader.
 
         With `confirmed`, a quorum must confirm that the leader is still current.
         """
@@ -92,7 +92,7 @@ class ApplyEntry(msgspec.Struct, frozen=True):
 
 
 class Applier(Protocol):
-    """The queue of the writer thread."""
+    """Accepts entries for the writer thread, which applies them to the databases."""
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
         """Add the changes of evaluated entries to the open transaction, in log order."""
@@ -103,7 +103,10 @@ class Applier(Protocol):
 
 
 class Need(msgspec.Struct):
-    """The heads, event ids and document revisions to read from a store's database before evaluating an entry."""
+    """What must be read from a store's database before a log entry can be evaluated.
+
+    The fields name stream heads, event ids and document revisions.
+    """
 
     store: str
     heads: set[str] = msgspec.field(default_factory=set)
@@ -116,7 +119,7 @@ class Need(msgspec.Struct):
 
 
 class ReadSet(msgspec.Struct):
-    """The data that SQLite has for a `Need`."""
+    """The data that was read from SQLite to satisfy a `Need`."""
 
     heads: dict[str, Head | None] = msgspec.field(default_factory=dict)
     ids: dict[tuple[str, bytes | str], StoredId] = msgspec.field(default_factory=dict)
@@ -124,10 +127,11 @@ class ReadSet(msgspec.Struct):
 
 
 class Search(msgspec.Struct, frozen=True):
-    """A search for the first event that matches a condition, from position `low` to `high` in a store's database.
+    """A request to find the first event that matches an append condition in a store's database.
 
-    Two fields describe changes that the database has not committed yet. `hidden` maps deleted streams to their first
-    readable version, and `removed` summarises the types and tags of removed events.
+    The search covers the positions from `low` to `high`. Two fields describe changes that the database has not
+    committed yet. `hidden` maps each deleted stream to its first readable version. `removed` summarises the types and
+    tags of removed events.
     """
 
     store: str
@@ -139,9 +143,9 @@ class Search(msgspec.Struct, frozen=True):
 
 
 class Hit(NamedTuple):
-    """The first event that a condition matches.
+    """The first event that matches an append condition.
 
-    If `stream_id` is None, removed events up to `position` may have matched.
+    If `stream_id` is None, the possible match is an event at or before `position` that has since been removed.
     """
 
     position: int
@@ -158,11 +162,14 @@ class Fetcher(Protocol):
         """Read the data for an entry while the entry is being made durable. `done` is called on the event loop."""
 
     async def first_match(self, search: Search) -> Hit | None:
-        """The first readable event that a search finds. Stops when cancelled. Raises Timeout, NotFound."""
+        """Return the first readable event that matches `search`, or None. Raises Timeout, NotFound.
+
+        Cancelling the call stops the search.
+        """
 
 
 class Bounds(NamedTuple):
-    """The range of positions to read, both ends included, with the order and the limits."""
+    """The limits of one read: an inclusive range of positions, a direction, and the maximum rows and bytes."""
 
     low: int
     high: int
@@ -171,14 +178,18 @@ class Bounds(NamedTuple):
     max_bytes: int
 
     def first(self, count: int) -> Bounds:
-        """The bounds narrowed to their first `count` positions, in their order."""
+        """Return these bounds narrowed to the first `count` positions in the direction of the read."""
         if self.direction == "backward":
             return self._replace(low=max(self.low, self.high - count + 1))
         return self._replace(high=min(self.high, self.low + count - 1))
 
 
 class Scope(NamedTuple):
-    """The streams that match one of `patterns` (all if it is empty). System streams are included only with `system`."""
+    """The streams that a scan may read.
+
+    These are the streams that match any of `patterns`, or all streams if there are no patterns. System streams are
+    included only if `system` is true.
+    """
 
     patterns: tuple[str, ...] = ()
     system: bool = False
@@ -204,21 +215,25 @@ class Relation(NamedTuple):
 
 
 class Removable(msgspec.Struct, frozen=True):
-    """The size of the events to remove, and the summary of their types and tags that append conditions need."""
+    """A summary of the events that are about to be removed: their size, and their types and tags.
+
+    The types and tags are kept so that append conditions can be checked after the removal.
+    """
 
     bytes: int = 0
     removed: Removed = NOTHING_REMOVED
 
     @property
     def names_bytes(self) -> int:
-        """The bytes that the event types and tags need in a command."""
+        """The number of bytes that the names of the event types and tags take up in a command."""
         return sum(len(name) + 8 for names in (self.removed.types, self.removed.tags) for name in names)
 
 
 class Surplus(NamedTuple):
-    """The events of a stream that exceed a limit: from version `first` to before `end`, and their bytes.
+    """The oldest events of a stream, which exceed a retention limit.
 
-    `version` is the last version of the stream.
+    They have the versions from `first` to `end - 1`, and `bytes` is their total size. `version` is the last version of
+    the stream.
     """
 
     first: int
@@ -228,21 +243,33 @@ class Surplus(NamedTuple):
 
 
 class Queries(Protocol):
-    """Queries on a store's database. Each takes a connection first. `shoal.model.rows` describes the rows."""
+    """Queries on a store's database. Each takes a connection as its first argument.
+
+    `shoal.model.rows` describes the rows.
+    """
 
     def head(self, connection: Any, stream_id: str) -> Head | None:
-        """The head of a stream."""
+        """Return the head of a stream, or None if the stream never existed."""
 
     def stream_rows(self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds) -> list[Row]:
-        """Events of a stream with versions from `low` to `high`. `bounds` has the order, the count and the bytes."""
+        """Return a stream's events with versions from `low` to `high`.
+
+        `bounds` gives the direction, and the maximum number of rows and bytes.
+        """
 
     def stream_rows_within(
         self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
     ) -> tuple[list[Row], int | None]:
-        """Like `stream_rows`, within a time range. Also returns the version to continue from, or None at the end."""
+        """Return what `stream_rows` returns, but only the events within the time range `span`.
+
+        Also returns the version to continue from, or None at the end.
+        """
 
     def removable(self, connection: Any, stream_id: str, low: int, high: int) -> Removable:
-        """The size, types and tags of the events with versions from `low` to `high`, which are about to be removed."""
+        """Return the size, types and tags of a stream's events with versions from `low` to `high`.
+
+        This is called before those events are removed.
+        """
 
     def surplus(
         self,
@@ -253,31 +280,41 @@ class Queries(Protocol):
         max_bytes: int | None,
         before_version: int = 0,
     ) -> Surplus:
-        """The first events that were recorded before a time or a version, or exceed the count or the bytes to keep."""
+        """Find the stream's oldest events that violate any of the given limits.
+
+        `before_us` and `before_version` select the events before that time or version. `max_count` and `max_bytes`
+        limit how much of the stream is kept.
+        """
 
     def version_after(self, connection: Any, stream_id: str, position: int) -> int | None:
-        """The version of the stream's first event after a position, else its next version. None if it is unknown."""
+        """Return the version of the stream's first event after `position`.
+
+        If there is no such event, returns the version that the next event will get. Returns None for an unknown stream.
+        """
 
     def event_rows(self, connection: Any, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
-        """Readable events that match, and the last position that was searched, in the requested order."""
+        """Return the readable events that match `selection`, and the last position that was searched."""
 
     def related_rows(
         self, connection: Any, view: ScanView, relation: Relation, bounds: Bounds
     ) -> tuple[list[Row], int]:
-        """Like `event_rows`, for the events with a value in their metadata."""
+        """Return what `event_rows` returns, but select the events whose metadata matches `relation`."""
 
     def matching_positions(
         self, connection: Any, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
     ) -> list[int]:
-        """The first positions that match the selector's stream or `selection`. `hidden` is as in `Search`."""
+        """Return the first positions within `bounds` that `selector` matches, without reading payloads.
+
+        `hidden` is as in `Search`.
+        """
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
-        """The values of a numeric field over time. If a limit on rows or bytes is exceeded, a sample is used."""
+        """Return the values of a numeric field over time, from a sample if there are too many rows or bytes."""
 
     def events_of_id(
         self, connection: Any, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
     ) -> list[Row]:
-        """Readable events with that id. With `patterns`, only in streams that match one of them."""
+        """Return the readable events with this id. `patterns`, if given, restricts the streams to search."""
 
     def streams(
         self,
@@ -288,7 +325,7 @@ class Queries(Protocol):
         count: int,
         system: bool,  # noqa: FBT001 - called through a queue, by position
     ) -> list[StreamInfo]:
-        """Readable streams, sorted by id."""
+        """Return up to `count` readable streams, sorted by id."""
 
     def snapshots(
         self,
@@ -297,55 +334,70 @@ class Queries(Protocol):
         version: int | None,
         latest: bool,  # noqa: FBT001 - called through a queue, by position
     ) -> list[Snapshot]:
-        """Usable snapshots by ascending version: all, the one of a version, or the latest (up to a version)."""
+        """Return a stream's usable snapshots in ascending order of version.
+
+        With `latest`, only the latest snapshot is returned, at or before `version` if that is given. Otherwise
+        `version` selects the snapshot of exactly that version, and None selects all.
+        """
 
     def snapshot_sizes(self, connection: Any, stream_id: str) -> dict[int, int]:
-        """The size in bytes of each usable snapshot, by ascending version."""
+        """Map the version of each usable snapshot to its size in bytes, in ascending order of version."""
 
     def covering_snapshot(self, connection: Any, stream_id: str, last: int) -> Snapshot | None:
-        """The latest snapshot up to version `last` that was saved after the event of its version was stored."""
+        """Return the latest snapshot at or before version `last`, or None.
+
+        A snapshot is ignored if it was saved before the event with the same version was stored.
+        """
 
     def parked_rows(
         self, connection: Any, name: str, after: int, count: int, max_bytes: int
     ) -> tuple[list[tuple[Row, str, int, bool]], bool]:
-        """Parked events after a position, each with its reason, number of failures, and whether it is being replayed.
+        """Return the parked events after position `after`, and whether there may be more.
 
-        Also returns whether there may be more.
+        Each item has the event's row, the reason for parking it, its number of failures, and whether it is being
+        replayed.
         """
 
     def parked_positions(self, connection: Any, name: str, after: int, count: int, through: int) -> list[int]:
-        """The positions of the events that `parked_in_range` would return."""
+        """Return the positions of the events that `parked_in_range` would return."""
 
     def parked_in_range(
         self, connection: Any, name: str, after: int, through: int, count: int
     ) -> dict[int, str]:
-        """Maps the positions of the parked events in a range to their streams. Events being replayed are left out."""
+        """Map the position of each parked event in a range to its stream id. Events being replayed are left out."""
 
     def parked_before(self, connection: Any, name: str, position: int) -> int | None:
-        """The first earlier parked position in the same stream as the event at `position`, ignoring replayed events."""
+        """Find an earlier parked event in the same stream as the parked event at `position`.
+
+        Returns the position of the first such event, or None. Events that are being replayed are ignored.
+        """
 
     def replaying(self, connection: Any, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
-        """(position, stream, failures) of parked events after `after` that are being replayed."""
+        """Return (position, stream id, failures) for the parked events being replayed, after position `after`."""
 
     def parked_count(self, connection: Any, name: str) -> int:
-        """How many events a subscription has parked."""
+        """Return the number of events that a subscription has parked."""
 
     def parked_streams(self, connection: Any, name: str) -> dict[str, int]:
-        """How many events a subscription has parked, for each stream."""
+        """Map each stream id to the number of its events that the subscription has parked."""
 
     def events_at(
         self, connection: Any, positions: Iterable[int], max_bytes: int
     ) -> tuple[list[Row], int | None]:
-        """Readable events at `positions`, up to `max_bytes`, and the last position read (None if all were read)."""
+        """Return the readable events at `positions`, limited to `max_bytes`.
+
+        Also returns the last position that was read, or None if all positions were read.
+        """
 
 
 class Reader(Protocol):
     """Runs queries of one store outside of the event loop."""
 
     async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
-        """Run a query on a reading connection, which sees what SQLite has committed. Raises Timeout.
+        """Run a query on a read connection, which sees only what SQLite has committed. Raises Timeout.
 
-        The query may be run twice. One that takes `Bounds` must return rows, alone or as the first item of a tuple.
+        The query may be run twice. A query that takes `Bounds` must return either rows or a tuple whose first item is
+        rows.
         """
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:

@@ -1,4 +1,4 @@
-"""Limits how many expensive reads of one kind run at once, how many wait, and for how long."""
+"""Limits how many expensive reads of one kind run at once, how many may wait, and how long they wait."""
 
 from __future__ import annotations
 

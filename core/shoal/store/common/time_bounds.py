@@ -1,4 +1,4 @@
-"""Refuses time bounds that are numbers in the wrong unit, which would select no events or all of them."""
+"""Refuses numeric time bounds that are not in microseconds. Such a bound would select no events or all events."""
 
 from __future__ import annotations
 
@@ -33,8 +33,9 @@ async def check_bounds(
     consistency: Consistency | None,
     patterns: tuple[str, ...] = (),
 ) -> None:
-    """Raise InvalidRequest for a number that means a time around 1970, unless the store has events of that time.
+    """Raise InvalidRequest if a bound looks like seconds or milliseconds rather than microseconds.
 
+    Read as microseconds, such a number is a time around 1970, so it is accepted if the store has events from that time.
     `bounds` maps parameter names to times. With `patterns`, only matching streams are searched, so that the error
     reveals nothing about other streams.
     """

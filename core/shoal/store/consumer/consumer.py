@@ -17,22 +17,25 @@ from shoal.store.consumer.worker_pool import Handler, Pool, reason_of
 from shoal.types import Delivered, NackAction, Subscription, SubscriptionOptions
 
 WAIT_MS = 10_000
-"""How long one pull waits for the first event. Another pull follows."""
+"""How long one pull waits for its first event. If none arrives, the consumer pulls again."""
 FIRST_BATCH = 32
 LARGEST_BATCH = 1_000
 WAITING_ACKS = 256
 ACK_AFTER_MS = 100
 
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
-"""Waits before the next attempt after an error that may be temporary. It is called with None after a success."""
+"""A callback that receives each retryable error and waits before the next attempt. After a success it receives None."""
 KeepAlive = Callable[[str, str], Coroutine[Any, Any, None]]
-"""Sends keep-alives to the node until it is cancelled. Its arguments are the names of the subscription and consumer."""
+"""A function that sends keep-alives to the node until cancelled.
+
+It takes the subscription name and the consumer name.
+"""
 T = TypeVar("T")
 _LEFT = "this consumer was left; call subscribe for another"
 
 
 def own_name() -> str:
-    """A unique name for a consumer, which begins with the name of its host."""
+    """Return a unique consumer name that begins with the host name."""
     return f"{socket.gethostname()[:64]}-{secrets.token_hex(4)}"
 
 
@@ -41,7 +44,7 @@ class Pace:
 
     def __init__(self, options: SubscriptionOptions, least: int = 1) -> None:
         self._lease_ms = options.ack_timeout_ms
-        # A consumer that makes no call for longer than `consumer_timeout_ms` counts as gone.
+        # The node removes a consumer that makes no call for longer than `consumer_timeout_ms`.
         self._allowed_ms = min(options.ack_timeout_ms, options.consumer_timeout_ms)
         self._most = min(LARGEST_BATCH, options.max_in_flight)
         self.least = least
@@ -56,15 +59,18 @@ class Pace:
         self.renewed(now_ms)
 
     def renewed(self, now_ms: int) -> None:
-        """Note that the store has settled or extended leases, which restarts the timeout of the remaining events."""
+        """Note that the store accepted an ack or extension at `now_ms`, which renews the remaining leases."""
         self._renewed_ms = now_ms
 
     def run_out(self, now_ms: int) -> bool:
-        """Whether the remaining leases may have expired, so that other consumers may have the events."""
+        """Return whether the remaining leases may have expired, and their events gone to other consumers."""
         return now_ms - self._renewed_ms >= self._lease_ms
 
     def consumed(self, now_ms: int) -> None:
-        """Adapt the batch size after a batch has been processed. The time of a partial batch is extrapolated."""
+        """Adapt the batch size to how long the last batch took to process.
+
+        If that batch was smaller than requested, its time is scaled up to a full batch.
+        """
         if not self._got:
             return
         took_ms = now_ms - self._fetched_ms
@@ -87,7 +93,7 @@ class Acks:
         self._sending = asyncio.Lock()
 
     def idle(self) -> None:
-        """Restart the waiting time, because no acks are waiting."""
+        """Restart the timer that `due` checks. Called when no acks are waiting."""
         self._idle_ms = self._now_ms()
 
     def add(self, lease: str) -> None:
@@ -116,9 +122,10 @@ class Acks:
             )
 
     async def _send(self, leases: list[str]) -> None:
-        """Settle all leases.
+        """Send the acks for `leases` in one call.
 
-        If some have expired, only these are removed, and the others are sent by the next attempt.
+        If some leases have expired, the store settles nothing. Only the expired leases are then removed from the queue,
+        and the next attempt sends the others.
         """
         try:
             await self._settle(leases)
@@ -133,9 +140,9 @@ class Acks:
 class PullingConsumer(Consumer):
     """Implements `shoal.store.api.Consumer`. One task may iterate, and any task may ack.
 
-    Errors of the store are raised unchanged, and iterating can continue after them: events that were leased and not
+    Errors of the store are raised unchanged, and iteration can continue afterwards. Events that were leased but not yet
     yielded stay in the buffer or are delivered again. With `on_attempt`, temporary errors are not raised, and calls are
-    retried until the node responds. `keep_alive` runs during the `async with` block. Wrong use raises RuntimeError:
+    retried until the node responds. `keep_alive` runs during the `async with` block. Misuse raises RuntimeError:
     entering twice, iterating outside of `async with`, or iterating in two tasks.
     """
 
@@ -193,14 +200,14 @@ class PullingConsumer(Consumer):
         try:
             await self._leave(error if isinstance(error, Exception) else None)
         except Exception:
-            # The exception that ended the block is more useful than errors that followed from it.
+            # If an exception ended the `async with` block, do not hide it behind an error from the cleanup.
             if error is None:
                 raise
 
     async def _leave(self, failure: Exception | None) -> None:
-        """End the consumer.
+        """Send the pending acks and leave the subscription.
 
-        Every step is tried even if an earlier one failed, and each is limited by the store's timeouts.
+        Every step is tried even if an earlier step failed, and each is limited by the store's timeouts.
         """
         try:
             if self._pulling is not None:
@@ -209,14 +216,15 @@ class PullingConsumer(Consumer):
         finally:
             try:
                 await _unless_gone(self.flush())
-                if failure is not None and self._handed is not None:  # the block has failed on this event
+                # The `async with` block raised an exception while it was processing this event.
+                if failure is not None and self._handed is not None:
                     lease, reason = self._handed.lease, reason_of(failure)
                     await _unless_gone(self._subscriptions.nack(self.name, [lease], "retry", None, reason))
             finally:
                 try:
                     await _unless_gone(self._subscriptions.leave(self.name, self.consumer))
                 finally:
-                    # This comes last, because the node counts a consumer without keep-alives as lost.
+                    # Stop the keep-alives last, because the node treats a consumer without them as lost.
                     if self._keep_alive_task is not None:
                         self._keep_alive_task.cancel()
                         await asyncio.gather(self._keep_alive_task, return_exceptions=True)
@@ -249,13 +257,14 @@ class PullingConsumer(Consumer):
         self._iterating = True
 
     async def _fill(self) -> None:
-        """Wait until the buffer has events that no other consumer has."""
+        """Wait until the buffer contains events whose leases this consumer still holds."""
         if self._buffer and self.is_overdue:
             leases = [event.lease for event in self._buffer]
             try:
                 lost = await self.keep(leases)
             except NotFound:
-                # Either an older node lacks this route, or the subscription is gone, which the next pull reports.
+                # Either the node is too old to support `extend`, or the subscription was deleted. The next pull reports
+                # a deletion.
                 lost = set(leases)
             self._buffer = deque(event for event in self._buffer if event.lease not in lost)
         while not self._buffer:
@@ -263,7 +272,7 @@ class PullingConsumer(Consumer):
             await self._fetch()
 
     async def _fetch(self) -> None:
-        """Wait for the current pull.
+        """Start a pull unless one is in flight, and add its events to the buffer.
 
         If the caller is cancelled, the pull continues and its events go to the next call.
         """
@@ -311,8 +320,8 @@ class PullingConsumer(Consumer):
         self._check_not_left()
         self._handed = None
         self._acks.add(event.lease)
-        # A redelivered event may crash the consumer, so the acks of earlier events must be sent first. And while a
-        # pull is waiting, the next ack may not come for a long time.
+        # Flush after a redelivered event, because the next event may crash the consumer before the acks are sent. Also
+        # flush while a pull is waiting, because the next ack may not come for a long time.
         if (
             event.attempt > 1
             or event.lease == self._last_lease
@@ -351,7 +360,7 @@ class PullingConsumer(Consumer):
         return self._pace.run_out(self._now_ms())
 
     async def keep(self, leases: Sequence[str]) -> set[str]:
-        """Extend leases. Returns those that have expired and whose events other consumers have."""
+        """Extend `leases`, and return those that were lost because their events were delivered again."""
         kept, lost = list(leases), set[str]()
         while kept:
             try:
@@ -375,15 +384,15 @@ class PullingConsumer(Consumer):
     # -- a pool of workers -----------------------------------------------------------------------
 
     async def run(self, handler: Handler, *, max_work_ms: int = MAX_WORK_MS) -> None:
-        # Each batch is fetched when the previous batch is done. So no more events are leased than are being
-        # processed, and a slow handler gets smaller batches. The loop ends only on cancellation or an error of the
-        # store. Events that are not acked by then are delivered again after the consumer has closed.
+        # The next batch is fetched only when the previous batch is done. So only the events being processed are leased,
+        # and a slow handler gets smaller batches. The loop ends only on cancellation or an error of the store. Events
+        # that are not acked by then are delivered again after the consumer has closed.
         self._begin_iterating()
         try:
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)
             self._pace.least = self._options.pool_size
             while True:
-                # Other consumers already have these events, and no caller waits for the acks.
+                # Ignore acks that came too late: their events were delivered again, and no caller waits for the result.
                 with suppress(LeaseExpired):
                     await self._fill()
                 events = list(self._buffer)
@@ -395,7 +404,7 @@ class PullingConsumer(Consumer):
 
 
 async def _unless_gone(call: Awaitable[object]) -> None:
-    """Make a final call, and ignore that the subscription was deleted or the store is closing."""
+    """Await a cleanup call, ignoring the errors for a deleted subscription or a closing store."""
     try:
         await call
     except (NotFound, ShuttingDown):

@@ -18,7 +18,7 @@ from shoal.types import Delivered, SubscriptionOptions
 
 REASON_BYTES = 1_000
 EXTENSIONS = 3
-"""How often an event is extended within one `ack_timeout_ms`, so that a lost response does no harm."""
+"""How many times a lease is extended per `ack_timeout_ms`. With several extensions, one lost response does no harm."""
 
 _log = logging.getLogger(__name__)
 
@@ -37,11 +37,11 @@ class Settler(Protocol):
     async def ack(self, event: Delivered) -> None: ...
     async def nack(self, event: Delivered, *, reason: str) -> None: ...
     async def keep(self, leases: Sequence[str]) -> Collection[str]:
-        """Extend leases. Returns those that have expired."""
+        """Extend `leases`, and return those that have already expired."""
 
 
 class _Worker:
-    """The events that one worker still has to process, and when it began the first of them."""
+    """The events that one worker still has to process, and the time when it started on the current event."""
 
     __slots__ = ("events", "since_ms")
 
@@ -51,11 +51,12 @@ class _Worker:
 
 
 class Pool:
-    """Processes batches. The events of one stream go to one worker, in order.
+    """Processes batches of events with several workers. The events of one stream go to one worker, in order.
 
-    After a failure, the worker continues with later events of the stream. In an `ordered` subscription it skips them,
-    because they are delivered again after the failed one. If a worker has been processing one event for longer than
-    `max_work_ms`, its events are no longer extended, so that a handler that hangs does not keep them indefinitely.
+    When an event fails, the worker continues with the later events of the same stream. In an `ordered` subscription the
+    worker skips those events instead, because they are delivered again after the failed event. If a worker spends more
+    than `max_work_ms` on one event, its leases are no longer extended, so that a hanging handler cannot keep its events
+    forever.
     """
 
     def __init__(
@@ -103,7 +104,7 @@ class Pool:
                 raise end
 
     async def _extend(self) -> None:
-        """Extend the events of all workers except those that have been processing one event for too long."""
+        """Extend the leases of every worker that has spent less than `max_work_ms` on its current event."""
         since_ms = self._now_ms() - self._max_work_ms
         kept = [
             event.lease for worker in self._workers if worker.since_ms > since_ms for event in worker.events
@@ -122,7 +123,8 @@ class Pool:
             worker.since_ms = self._now_ms()
             if self._settler.is_overdue:  # a handler hangs or has blocked the event loop
                 await self._extend()
-            # Another consumer has the event, or the store took it back because an earlier event of its stream failed.
+            # Skip the event if its lease was lost, or if an earlier event of its stream failed in an ordered
+            # subscription.
             passed = event.lease in self._lost or event.stream_id in held
             if not passed and not await self._handle(event) and self._options.ordered:
                 held.add(event.stream_id)
@@ -173,6 +175,6 @@ class Pool:
 
 
 def reason_of(error: Exception) -> str:
-    """The error as text that can be sent, shortened without splitting a character."""
+    """Return the error as text for a nack, truncated to REASON_BYTES at a character boundary."""
     text = repr(error).replace("\0", "\\0")
     return text.encode(errors="backslashreplace")[:REASON_BYTES].decode(errors="ignore")

@@ -1,5 +1,6 @@
-"""The path of a write.
+"""The write path of a store.
 
-Commands are queued, forwarded to the leader or proposed in a log entry, and decided in log order.
-`sequencer` drives the steps, and `context` is how the other parts of a store submit commands.
+A command is queued, and then either forwarded to the leader or proposed in a log entry. Committed commands are decided
+(evaluated by the state machine) in log order. `sequencer` drives these steps, and the other parts of a store submit
+commands through `context`.
 """

@@ -27,10 +27,10 @@ from shoal.store.pipeline.forwarding import Forwarding, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
 
 SWEEP_MS = 50
-"""How often deadlines are checked, and commands that could not be forwarded are tried again."""
+"""The interval for checking deadlines, and for retrying commands that could not be forwarded."""
 
 _LEADER_ONLY = (Settle,)
-"""Commands about the leader's own deliveries. They mean nothing to another leader."""
+"""Commands that are never forwarded, because they refer to deliveries that only the current leader knows about."""
 
 
 class CommandQueue:
@@ -69,13 +69,14 @@ class CommandQueue:
         self._wake()
 
     def take(self) -> list[Pending]:
-        """Take commands for the next entry. A follower forwards them to the leader instead, and returns none."""
+        """On the leader, take and return commands for the next entry. On a follower, forward them and return []."""
         consensus = self._consensus
         if consensus.serves:
             taken, term = self.lanes.take(self._conditions.is_current), consensus.term
             # Commands that a follower forwarded in an earlier term are dropped, because the follower will resend them.
             return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
-        leader = consensus.leader if consensus.role != "leader" else None  # a new leader waits
+        # A new leader that does not serve yet keeps its commands queued.
+        leader = consensus.leader if consensus.role != "leader" else None
         if leader is not None and self._forwarding.may_forward(consensus.term):
             batch = self._own_only(self.lanes.take(None))
             if batch:
@@ -83,7 +84,7 @@ class CommandQueue:
         return []
 
     def _own_only(self, batch: list[Pending]) -> list[Pending]:
-        """The commands that were submitted on this node and may be forwarded."""
+        """Return the commands that were submitted on this node and may be forwarded. Fail leader-only commands."""
         for pending in batch:
             if isinstance(pending.command, _LEADER_ONLY):
                 pending.fail(NoLeader("this node no longer leads"))
@@ -95,7 +96,7 @@ class CommandQueue:
             self.lanes.put_back(batch)
             self._loop.call_later(SWEEP_MS / 1_000, self._wake)
         elif self.lanes.waiting:
-            self._wake()  # there were more than fit in one entry
+            self._wake()  # more commands were queued than fit in one entry
 
     def receive_refusal(self, refused: Refused) -> None:
         """Fail a command that the leader has refused, or queue it again for the next leader."""
@@ -109,10 +110,11 @@ class CommandQueue:
         if self._consensus.leader is not None:
             self._forwarding.resend(self._consensus.leader, self._consensus.term, now)
         if self.lanes.waiting:
-            self._wake()  # commands that blocked the others may have expired
+            # A command at the front of a lane may have expired, which unblocks the commands behind it.
+            self._wake()
 
     def expire(self, now: float) -> None:
-        """Fail commands whose deadline was before `now`. Those that were forwarded may still be applied."""
+        """Fail the commands whose deadline was before `now`. A forwarded command may still be applied afterwards."""
         self._forwarding.expire(now, unknown_outcome)
         self.lanes.expire(now, self._late)
 
@@ -128,5 +130,5 @@ class CommandQueue:
 
 
 def unknown_outcome() -> ShoalError:
-    """The error for a command that has timed out and may still be applied."""
+    """Return the error for a command that has timed out but may still be applied."""
     return Timeout("neither the disk nor a quorum of nodes responded in time", outcome="unknown")

@@ -1,9 +1,9 @@
-"""Looks up conditions in the database before their appends are proposed, so that no search delays a log entry.
+"""Checks append conditions against the database before proposing, so that no search delays a log entry.
 
-If the search finds nothing up to a position, no match can appear there later: each position is assigned only once, and
-deletes only hide events. So the proposed condition begins after that position, and only newer events remain to be
-checked, in memory. This also keeps replay fast. If the search finds a match, the match counts unless a delete hides it
-before the append is decided.
+If the search finds no match up to some position, no match can appear there later: each position is assigned only once,
+and deletes only hide events. The condition is therefore rewritten to begin after that position. Only newer events
+remain to be checked, in memory, which also keeps replay fast. If the search finds a match, the append fails, unless a
+delete hides the match before the append is decided.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from shoal.types import Condition
 
 RETRY_S = 0.01
 DECIDE_MS = 5_000
-"""How long a condition waits for committed entries to be decided, if this node has not reached its position."""
+"""How long a search waits for this node to catch up, if the condition's `after` is beyond the local head."""
 _NO_STORE = -1
 
 _log = logging.getLogger(__name__)
@@ -34,8 +34,9 @@ _log = logging.getLogger(__name__)
 class Conditions:
     """Evaluates the conditions of appends in `lanes`. `wake` is called when an append is queued or has failed.
 
-    `until_applied` waits until an entry is applied, with a timeout in milliseconds. Only the proposing node
-    searches, because on a follower the store may have been dropped and created again by the time of the proposal.
+    `until_applied` waits until an entry is applied, with a timeout in milliseconds. Only the node that proposes an
+    append runs the search. A follower's result could be stale, because the store may be dropped and created again
+    before the proposal.
     """
 
     def __init__(
@@ -61,7 +62,7 @@ class Conditions:
         memory = self._stores.get(pending.command.store)
         after = _condition(pending).after
         if memory is None or not self._consensus.serves:
-            # By the time of the proposal, the store may exist here and this node may lead.
+            # Record a placeholder result that forces a search, in case this node later proposes the append itself.
             pending.checked = Checked(None, 0, after, _NO_STORE)
             self._lanes.put(pending, limit)
         elif memory.base <= after <= memory.state.position:  # only events in memory can match
@@ -72,7 +73,7 @@ class Conditions:
             self._search(pending)
 
     def is_current(self, pending: Pending) -> bool:
-        """Whether the result of the search is still valid for an entry that is proposed now. If not, search again."""
+        """Return whether the append's search result is still valid. If it is not, start a new search."""
         memory = self._stores.get(pending.command.store)
         checked = pending.checked
         if memory is None or checked is None:
@@ -119,7 +120,7 @@ class Conditions:
         command, condition = pending.command, _condition(pending)
         memory = self._stores.get(command.store)
         if memory is not None and condition.after > memory.state.position:
-            # A follower may decide an entry, and return its position to clients, before this leader decides it.
+            # The client may have got this position from a follower that applied the entry before this leader did.
             index = await self._consensus.read_index(confirmed=True)
             await self._until_applied(index, DECIDE_MS)
             memory = self._stores.get(command.store)
@@ -140,7 +141,7 @@ class Conditions:
 
 
 def proposed_command(pending: Pending) -> Command:
-    """The command to propose, with a condition that begins after the events that were searched."""
+    """Return the command to propose. Its condition, if any, skips the positions that were already searched."""
     command, checked = pending.command, pending.checked
     if checked is None or not isinstance(command, Append) or command.condition is None:
         return command
@@ -148,7 +149,10 @@ def proposed_command(pending: Pending) -> Command:
 
 
 async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: Append) -> Checked | None:
-    """Search for a match of a committed append's condition. The result is required, so this retries indefinitely."""
+    """Search the database for an event that matches the condition of a committed append.
+
+    The append cannot be decided without the result, so the search is retried indefinitely.
+    """
     condition = command.condition
     while condition is not None and (memory := stores.get(command.store)) is not None:
         if condition.after >= memory.base:

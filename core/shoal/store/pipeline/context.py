@@ -1,4 +1,4 @@
-"""What the parts of one store share: submitting commands, and waiting until this node has applied enough entries."""
+"""Services that all parts of one store use: submitting commands, and waiting for entries to be applied."""
 
 from __future__ import annotations
 
@@ -56,16 +56,16 @@ class Leadership(Protocol):
         """Raise NoLeader, NoQuorum or Unavailable if there has been no leader for some time."""
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """The index of the entry that must be applied before a read. Raises NoLeader."""
+        """Return the index of the entry that must be applied before a read. Raises NoLeader."""
 
 
 _CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
 
 
 class StoreContext:
-    """The resources of one store.
+    """The resources that the parts of one store share.
 
-    Waiting appends are in `writer_partitions` queues, chosen by a hash of the stream id.
+    Pending appends are spread over `writer_partitions` queues by a hash of the stream id.
     """
 
     def __init__(
@@ -93,18 +93,21 @@ class StoreContext:
         self.ids = ids
         self.limits = limits
         self.now_ms = now_ms
-        """Monotonic time in milliseconds."""
+        """Returns the monotonic time in milliseconds."""
         self.leadership = leadership
         self.parked = parked
-        """The number of parked events of each subscription that are in the database."""
+        """Returns how many parked events the database has for each subscription."""
         self.history = history
         """Returns the id of the history that the store's positions belong to."""
         self.clock_state = clock_state
-        """Returns the node's clock reading and how far it is trusted."""
+        """Returns the node's clock reading, and how reliable that reading is."""
         self.folds = ReadLimiter(
             "aggregates", running=CONCURRENT_FOLDS, waiting=WAITING_FOLDS, timeout_ms=timeout_ms
         )
-        """An aggregate takes a slot for each page. This limits memory, and lets short aggregates overtake long ones."""
+        """Limits concurrent aggregations to save memory.
+
+        A slot is held per page, so short ones can overtake long ones.
+        """
         self.timeout_ms = timeout_ms
         self._partitions = writer_partitions
         self._queue_limit = queue_limit
@@ -112,7 +115,7 @@ class StoreContext:
         self.is_inherited = False
         """Whether this process was forked from the one that opened the store."""
         self._keeps_up = True
-        """Whether everything that the last read had to see was already applied."""
+        """Whether the previous read found its read index already applied, and so did not have to wait."""
         self._moved = asyncio.Event()
         sequencer.decider.listeners[name] = self._wake
         own(self)
@@ -131,7 +134,7 @@ class StoreContext:
         return not self._closed and self.name in self.sequencer.decider.stores
 
     def steady_us(self) -> int | None:
-        """The current time if it is reliable enough to remove events by age, else None."""
+        """Return the current time if the clock is reliable enough to remove events by age, else None."""
         return self.clock_state().steady_us
 
     def _require_open(self) -> None:
@@ -159,9 +162,9 @@ class StoreContext:
         )
 
     async def read_applied(self, query: Callable[..., T], *arguments: Any) -> T:
-        """Run a query on the writer's connection, which sees everything decided so far.
+        """Run a query on the writer's connection, which sees all entries decided so far.
 
-        Raises the errors of `memory`.
+        Raises ShuttingDown if the store is closed, and NotFound if it was dropped.
         """
         self._require_open()
         self.sequencer.decider.flush()
@@ -185,11 +188,12 @@ class StoreContext:
     async def read_consistently(
         self, consistency: Consistency | None, read: Callable[[], Awaitable[T]], *, in_memory: bool = False
     ) -> T:
-        """Make a read with the given consistency. Raises the errors of `read_barrier` and of `read`.
+        """Call `read` at the given consistency level. Raises the errors of `read_barrier` and of `read`.
 
-        The read runs concurrently with the request for the read index, and its result is used if no more entries had to
-        be applied. If the previous read had to wait for entries, this read waits first, to avoid reading twice. A read
-        from memory also waits first, because running it concurrently would save no time.
+        Normally `read` runs concurrently with the request for the read index. If that index turns out not to have been
+        applied yet, `read` is repeated once it is. In two cases the read barrier comes first instead. One is when the
+        previous read had to wait, because this read would probably run twice. The other is an `in_memory` read, which
+        is too fast to gain from concurrency.
         """
         if self._needs_no_barrier(consistency):
             return await read()
@@ -243,13 +247,13 @@ class StoreContext:
                 await asyncio.sleep(ASK_AGAIN_S)
 
     async def require_history(self, history: str) -> None:
-        """Raise OtherHistory if positions of that history do not belong to this store.
+        """Raise OtherHistory unless `history` is the id of this store's history.
 
-        Raises errors of `read_barrier`.
+        Also raises the errors of `read_barrier`.
         """
         if history == self.history():
             return
-        # This node may be behind the node that the client asked before.
+        # This node may lag behind the node from which the client got the history id.
         await self.read_barrier("linearizable")
         self._require_open()
         if history != self.history():
@@ -266,9 +270,10 @@ class StoreContext:
         self._moved.set()
 
     async def wait_beyond(self, position: int, deletes: int | None = None) -> None:
-        """Wait until the head is past `position`, or, if `deletes` is given, until there are more deletes than that.
+        """Wait until the store's head is past `position`.
 
-        Raises the errors of `memory` if the store closes or is dropped.
+        If `deletes` is given, also return as soon as `memory.deletes` differs from it. Raises ShuttingDown if the store
+        closes, and NotFound if it is dropped.
         """
         while self.memory.state.position <= position and deletes in (None, self.memory.deletes):
             self._moved.clear()
@@ -296,7 +301,7 @@ class StoreContext:
 
 
 async def _outcome(work: Awaitable[T]) -> T | Exception:
-    """The result of the work, or the exception that it raised."""
+    """Await `work`, and return its result or the exception that it raised."""
     try:
         return await work
     except Exception as error:  # noqa: BLE001 - the caller raises it if the result is needed

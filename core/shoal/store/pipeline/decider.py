@@ -1,7 +1,8 @@
-"""Decides entries in the order of the log, and collects the results for the database.
+"""Decides log entries in order, and collects the resulting changes for the database.
 
-Every member makes the same decisions, because they depend only on the entry, the state in memory, and the *read set*,
-which is the data that was read from the database for the entry.
+To decide an entry is to evaluate its commands with the state machine. Every member makes the same decisions, because a
+decision depends only on the entry, the state in memory, and the *read set*. The read set is the data that was read from
+the database for the entry.
 """
 
 from __future__ import annotations
@@ -61,7 +62,10 @@ class Counters(msgspec.Struct):
 
 
 class Decidable(msgspec.Struct, gc=False, eq=False):
-    """An entry and the inputs of its decision. `futures` has one item per command, which is set for local callers."""
+    """A log entry together with the inputs needed to decide it.
+
+    `futures` has one item per command: the future of the local caller that waits for the command, or None.
+    """
 
     proposal: Proposal
     size: int
@@ -73,7 +77,7 @@ class Decidable(msgspec.Struct, gc=False, eq=False):
 def committed_entry(
     entry: Entry, take_applied: Callable[[Sequence[Origin]], Mapping[int, Pending]]
 ) -> tuple[Decidable, Sequence[Pending]]:
-    """An entry that was committed by a leader, and the local callers that wait for it. Raises CodecError."""
+    """Decode a committed entry, and return it with the local commands that wait for it. Raises CodecError."""
     proposal = decode(entry.data) if entry.kind == Kind.NORMAL else Proposal(0, 0, [])
     waiting = take_applied(proposal.origins) if proposal.origins else {}
     places = range(len(proposal.commands))
@@ -84,7 +88,7 @@ def committed_entry(
 
 
 class _View:
-    """A store as it is after the previous command: from memory, or else from the read set."""
+    """The state of a store as the next command sees it. Lookups try memory first, and then the read set."""
 
     __slots__ = ("_fetched", "_memory", "checked")
 
@@ -92,7 +96,7 @@ class _View:
         self._memory = memory
         self._fetched = fetched
         self.checked: Checked | None = None
-        """The result of the search for the condition of the current command."""
+        """The result of searching the database for events that match the current command's condition."""
 
     def head(self, stream_id: str) -> Head | None:
         try:
@@ -139,23 +143,23 @@ class Decider:
         self.level = FIRST_LEVEL
         """The feature level that applies to the next entry."""
         self.digested_index = 0
-        """The last entry whose state was compared with the leader's, or the entry at which this node started."""
+        """The index of the last entry that carried a state digest. Initially, the applied index at startup."""
         self.time_us = 0
         """When the last entry was proposed. Until the first entry is decided, this is the time of the last event."""
         self.committed: tuple[int, dict[str, int]] | None = None
-        """The last entry that is in the database, and the positions of the stores at that entry."""
+        """The index of the last entry that SQLite has committed, and each store's position at that entry."""
 
     def begin_after(self, index: int, term: int, level: int, time_us: int) -> None:
-        """Continue after entry `index`, which the database has. `time_us` is when the last event happened."""
+        """Resume after entry `index`, the last entry in the database. `time_us` is the time of the last event."""
         self.time_us = time_us
         self.applied_index = self.digested_index = index
         self.applied_term = term
         self.level = level
 
     def forget(self) -> None:
-        """Free the memory of everything that the database has committed.
+        """Release from memory the data that the database has committed.
 
-        This must not be called between fetching the read set of an entry and deciding the entry.
+        This method must not be called between fetching the read set of an entry and deciding the entry.
         """
         for memory in self.stores.values():
             memory.trim()
@@ -165,14 +169,14 @@ class Decider:
         self.committed = None
         for name, position in positions.items():
             found = self.stores.get(name)
-            # Otherwise the store was dropped and created again.
+            # Skip a store that was dropped and created again after entry `index`.
             if found is not None and index >= found.since:
                 found.forget(index, position)
 
     # -- read sets -------------------------------------------------------------------------------
 
     def needs(self, commands: Sequence[Command]) -> list[Need]:
-        """What must be read from the database before these commands can be decided."""
+        """Return what must be read from the database before these commands can be decided."""
         needs: dict[str, Need] = {}
         for command in commands:
             memory = self.stores.get(command.store)
@@ -300,12 +304,13 @@ class Decider:
         return self._held_commands >= HELD_COMMANDS or self._held_bytes >= HELD_BYTES
 
     def flush(self) -> None:
-        """Give the decided entries to the writer thread.
+        """Pass the decided entries to the writer thread. Call this before reading on the writer's connection.
 
-        This happens after the next proposal, so that the writer works while the disk syncs, and not while callers
-        process their responses. Small entries are flushed in batches: waking the writer for each of them cost a single
-        caller a fifth of its latency, and inserting rows by the hundred takes a quarter of the time per row. This
-        method must be called before reading on the writer's connection.
+        The sequencer flushes after making the next proposal. The writer then works while the disk syncs, rather than
+        competing with callers that process their responses.
+
+        Small entries are flushed in batches, for two reasons. Waking the writer for every entry accounts for a fifth of
+        a lone caller's latency. And inserting hundreds of rows at once takes only a quarter of the time per row.
         """
         if self._decided:
             self._applier.apply(self._decided)

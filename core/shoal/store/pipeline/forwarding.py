@@ -1,8 +1,8 @@
 """Forwards commands from a follower to the leader. The follower responds to its callers when it applies the entries.
 
-The leader puts each command into an entry together with its origin. The follower that finds its own id there responds
-to the caller. So the leader sends no response message, and a client can read its own write on the node that it wrote
-to. No command is applied twice, for two reasons:
+The leader puts each command into an entry together with the id of the follower that sent it. When that follower applies
+the entry, it responds to the caller. The leader therefore sends no response message, and a client can read its own
+write on the node that it wrote to. No command is applied twice, for two reasons:
 
 - A leader accepts commands only for its own term, and remembers which of them it has accepted.
 - When an entry of a later term is applied, no command from an earlier term can follow. So commands that were forwarded
@@ -36,17 +36,17 @@ from shoal.store.pipeline.lanes import ForwardedFrom, Pending
 
 RESEND_MS = 500
 SLICE_BYTES = 1024 * 1024
-"""How many bytes are resent in one message, because the size of messages is limited."""
+"""The maximum size of the commands that are resent in one message. Messages between nodes have a size limit."""
 WAITING_MAX = 8_192
 WAITING_BYTES = 16 * 1024 * 1024
-"""The limits for commands that wait for the leader. A single larger command is allowed. Others stay in their lanes."""
+"""Forwarding pauses while this many commands or bytes await their results. One larger command may exceed the limit."""
 INSTANCES_MAX = 64
 TAKEN_MAX = 100_000
 """How many command numbers a leader remembers per follower process. No more than that can be waiting at once."""
 
 
 class ForwardedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A command with its number, lane, size in bytes and remaining time."""
+    """A command as it is forwarded, with its sequence number, lane, size in bytes and remaining timeout."""
 
     number: int
     command: Command
@@ -56,11 +56,11 @@ class ForwardedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, f
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False, forbid_unknown_fields=True):
-    """Commands for the leader of `term`; `items` is msgpack of a list of ForwardedCommand."""
+    """A message with commands for the leader of `term`. `items` is a msgpack-encoded list of ForwardedCommand."""
 
     term: int
     instance: int
-    """Identifies the follower's process instance. Its command numbers do not overlap with those of earlier ones."""
+    """Identifies one run of the follower's process. Command numbers from different runs never overlap."""
     items: bytes
 
 
@@ -77,13 +77,16 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, fo
 _encode = msgspec.msgpack.encode
 _items = msgspec.msgpack.Decoder(list[ForwardedCommand])
 REFUSALS = (Unavailable, NotFound, InvalidRequest, InternalError)
-"""Errors that occur before a command is in an entry. Errors from the decision are found where the entry is applied."""
+"""The errors that the leader reports to the follower, because they occur before the command is in a log entry.
+
+The follower finds all other errors itself, when it applies the entry.
+"""
 _RETRIED = (NoLeader, ShuttingDown)
-"""Errors that do not depend on the command, so it can be sent to the next leader."""
+"""Refusals that do not depend on the command. After these, the follower forwards the command to the next leader."""
 
 
 class _Sent(msgspec.Struct, gc=False, eq=False):
-    """A command that was forwarded: in which term, and when it was sent last (monotonic time)."""
+    """A forwarded command, with the term in which it was forwarded and the monotonic time of its latest send."""
 
     pending: Pending
     term: int
@@ -91,7 +94,7 @@ class _Sent(msgspec.Struct, gc=False, eq=False):
 
 
 class Forwarding:
-    """The commands that this node has forwarded. Their numbers must be unique across restarts."""
+    """Tracks the commands that this node has forwarded. Command numbers must be unique across restarts."""
 
     def __init__(self, node_id: str, first_number: int, send: Callable[[str, Any], bool]) -> None:
         self._node_id = node_id
@@ -108,19 +111,20 @@ class Forwarding:
 
     @property
     def full(self) -> bool:
-        """Whether the limit of waiting commands is reached."""
+        """Whether the commands that await their results have reached WAITING_MAX or WAITING_BYTES."""
         return len(self._sent) >= WAITING_MAX or self._bytes >= WAITING_BYTES
 
     def may_forward(self, term: int) -> bool:
-        """Whether new commands can be sent.
+        """Return whether new commands may be forwarded.
 
-        Commands from an earlier term may have to be repeated, and must go first.
+        New commands must wait while any command from an earlier term is unresolved, because that command may have to be
+        forwarded again first.
         """
         oldest = next(iter(self._sent.values()), None)
         return not self.full and (oldest is None or oldest.term == term)
 
     def connection_broke(self) -> None:
-        """Resend all waiting commands before any new one, because they may be lost. This preserves their order."""
+        """Note that the waiting commands may have been lost. They are resent before any new command, in order."""
         self._lost = True
 
     def forward(self, batch: Sequence[Pending], leader: str, term: int, now_ms: int) -> bool:
@@ -141,7 +145,10 @@ class Forwarding:
         return pending
 
     def resend(self, leader: str, term: int, now_ms: int) -> bool:
-        """Resend commands that may be lost; the leader accepts each only once. Returns false if sending failed."""
+        """Resend the commands that may have been lost. Returns false if sending failed.
+
+        The leader ignores duplicates.
+        """
         late_ms = now_ms - RESEND_MS
         due = [
             (number, sent)
@@ -164,7 +171,7 @@ class Forwarding:
         return Forward(term, self._instance, _encode(items))
 
     def take_applied(self, origins: Sequence[Origin]) -> dict[int, Pending]:
-        """Remove and return the waiting commands that are in an applied entry, by their index in that entry."""
+        """Remove and return the waiting commands that an applied entry contains, keyed by index within the entry."""
         found: dict[int, Pending] = {}
         for origin in origins:
             if origin.node_id == self._node_id and origin.number in self._sent:
@@ -172,7 +179,10 @@ class Forwarding:
         return found
 
     def take_unapplied(self, term: int) -> list[Pending]:
-        """The commands forwarded before `term`. Once an entry of `term` is applied, they never will be."""
+        """Remove and return the commands that were forwarded before `term`.
+
+        Once an entry of `term` has been applied, these commands can no longer be applied.
+        """
         numbers = [number for number, sent in self._sent.items() if sent.term < term]
         return [self._pop(number) for number in numbers]
 
@@ -215,7 +225,10 @@ def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
 
 
 class _AcceptedNumbers:
-    """The numbers accepted from one follower process. Those up to `forgotten` are not remembered individually."""
+    """The command numbers that the leader has accepted from one follower process.
+
+    All numbers up to `forgotten` are treated as accepted, and are not stored individually.
+    """
 
     def __init__(self) -> None:
         self.numbers: OrderedDict[int, None] = OrderedDict()
@@ -238,7 +251,7 @@ class Taken:
         self._instances: OrderedDict[tuple[str, int], _AcceptedNumbers] = OrderedDict()
 
     def fresh(self, sender: str, forward: Forward) -> list[ForwardedCommand]:
-        """The commands that were not accepted before.
+        """Return the commands in `forward` that were not accepted before, and record them as accepted.
 
         Raises ValueError if the message has no valid list of commands.
         """
@@ -265,7 +278,10 @@ def refusal(term: int, number: int, error: ShoalError) -> Refused:
 
 
 class FromFollowers:
-    """Accepts commands from followers. `queue` takes a command or raises ShoalError; `refuse` informs the follower."""
+    """Accepts the commands that followers forward to the leader.
+
+    `queue` enqueues a command or raises ShoalError. `refuse` sends a refusal to the follower.
+    """
 
     def __init__(self, consensus: Consensus, clock: Clock, queue: Callable[[Pending], None]) -> None:
         self._consensus = consensus

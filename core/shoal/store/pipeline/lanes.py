@@ -1,4 +1,7 @@
-"""Queues for commands that wait for an entry. A busy lane does not delay the others, and the total is limited."""
+"""Lanes: the queues in which commands wait to be put into a log entry.
+
+A busy lane does not delay the other lanes, and the total size of the queued commands is limited.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +21,17 @@ ENTRY_COMMANDS = 4_096
 ENTRY_BYTES = 256 * 1024
 """No more commands are added to an entry that has reached this size.
 
-Entries are kept small because later entries wait for their sync, and memory holds several copies of each. A single
-larger append gets an entry of its own.
+Entries are kept small for two reasons: each entry's disk sync delays the entries after it, and memory holds several
+copies of each entry. A single larger append gets an entry of its own.
 """
 QUEUED_BYTES = 64 * 1024 * 1024
 
 
 class Checked(msgspec.Struct, frozen=True, gc=False):
-    """The result of the search for a condition in the database: the first match, or None.
+    """The result of searching the database for events that match an append condition.
 
-    The search was made after `deletes` deletes, in the store that the entry `since` created. Nothing up to the position
-    `after` matches.
+    `hit` is the first match, or None. No event at or before position `after` matches. The other two fields detect a
+    stale result: they are the values of `StoreMemory.deletes` and `StoreMemory.since` at the time of the search.
     """
 
     hit: Hit | None
@@ -38,7 +41,7 @@ class Checked(msgspec.Struct, frozen=True, gc=False):
 
 
 class ForwardedFrom(msgspec.Struct, frozen=True, gc=False):
-    """The follower that a command came from, its number there, and the term in which it was accepted."""
+    """The origin of a forwarded command: the follower, the command's number, and the accepting leader's term."""
 
     node_id: str
     number: int
@@ -46,10 +49,11 @@ class ForwardedFrom(msgspec.Struct, frozen=True, gc=False):
 
 
 class Pending(msgspec.Struct, gc=False, eq=False):
-    """A command that waits for its decision. `deadline_ms` is monotonic; `checked` is set for conditions only.
+    """A command that waits to be decided.
 
-    `place` is the order in which commands were queued on this node. `second_attempt` marks a command that frees space
-    and is proposed again after the disk was full. Such a command has size 0, so the byte limits do not delay it.
+    `deadline_ms` is a monotonic time. `checked` is set only for an append with a condition. `place` gives the order in
+    which commands were queued on this node. `second_attempt` marks a command that frees space and is proposed again
+    after a DiskFull error. Such a command has size 0, so the byte limits do not delay it.
     """
 
     command: Command
@@ -73,9 +77,10 @@ class Pending(msgspec.Struct, gc=False, eq=False):
 
 
 class Lanes:
-    """The queues of all stores. A lane is identified by its store and a number.
+    """The command queues (lanes) of all stores. A lane is identified by its store and a number.
 
-    A command that is *held* also counts in its lane, but is not taken, and later commands overtake it.
+    A command is *held* while its condition is being looked up. A held command counts towards its lane's limit, but
+    `take` skips it, so later commands overtake it.
     """
 
     def __init__(self) -> None:
@@ -111,7 +116,7 @@ class Lanes:
         queue.append(pending)
 
     def hold(self, pending: Pending, limit: int) -> None:
-        """Add a command that is not taken until it is released. Raises TooBusy."""
+        """Add a command as held, so that `take` skips it until `release` is called. Raises TooBusy."""
         self.put(pending, limit)
         self._queues[pending.key].pop()
         self._hold(pending)
@@ -126,7 +131,7 @@ class Lanes:
             self._append(self._queues.setdefault(pending.key, deque()), pending)
 
     def drop(self, pending: Pending) -> bool:
-        """Remove a command that was held. Returns false if it is not there any more."""
+        """Remove a held command. Returns false if the command is no longer held."""
         held = self._held.get(pending.key, {})
         if pending not in held:
             return False
@@ -139,8 +144,8 @@ class Lanes:
     def take(self, is_current: Callable[[Pending], bool] | None) -> list[Pending]:
         """Take commands for the next entry from every lane in turn.
 
-        If `is_current` returns false for a command with a condition, the command is held again. With None, all commands
-        are taken.
+        If `is_current` returns false for a command with a condition, the command is held again. If `is_current` is
+        None, that check is skipped.
         """
         batch: list[Pending] = []
         size = 0
@@ -181,7 +186,8 @@ class Lanes:
         mixed: set[tuple[str, int]] = set()
         for pending in reversed(batch):
             queue = self._queues.setdefault(pending.key, deque())
-            if queue and queue[0].place < pending.place:  # an earlier one was put back before
+            # An older command has already been put back, so this lane must be sorted.
+            if queue and queue[0].place < pending.place:
                 mixed.add(pending.key)
             queue.appendleft(pending)
             self._bytes += pending.size
@@ -189,12 +195,13 @@ class Lanes:
             self._queues[key] = deque(sorted(self._queues[key], key=lambda pending: pending.place))
 
     def expire(self, now_ms: float, late: Callable[[], ShoalError]) -> None:
-        """Fail the commands that have timed out with the error from `late`. They were not applied."""
+        """Fail the commands that have timed out, using the error that `late` returns. None of them was applied."""
         for key, queue in self._queues.items():
             overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
             if overdue:
                 self._queues[key] = deque(pending for pending in queue if pending.deadline_ms > now_ms)
-            for pending in overdue:  # commands that were held are not sorted by deadline, so all were checked
+            # The whole lane was scanned, because commands that were once held may be out of deadline order.
+            for pending in overdue:
                 self._bytes -= pending.size
                 pending.fail(late())
         for pending in [each for held in self._held.values() for each in held]:
@@ -203,7 +210,7 @@ class Lanes:
                 pending.fail(Timeout("looking up the condition took too long; name rarer types or tags"))
 
     def drop_store(self, store: str) -> None:
-        """Fail the commands for a dropped store, so that none of them reaches a new store with its name."""
+        """Fail the commands for a dropped store, so that they cannot reach a new store with the same name."""
         gone = NotFound(f"store {store!r} does not exist", store=store)
         for key in [key for key in self._queues if key[0] == store]:
             queue = self._queues.pop(key)
@@ -232,11 +239,15 @@ class Lanes:
 
 
 def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
-    """Whether a command must not be in the same entry as those already taken, and waits for the next one.
+    """Return whether a command must wait for the next entry, given the commands already taken.
 
-    A condition must not follow a delete of the same store: its match was found before, and the delete could hide it.
-    And no command may follow the creation or drop of its store, because the read set is from the store as it was before
-    the entry. Otherwise replay, which decides from the database, could reach a different result.
+    `deleting` names the stores in which this entry deletes a stream. An append with a condition must not follow such a
+    delete, because the delete could hide the match that was found earlier.
+
+    `remade` names the stores that this entry creates or drops. No command for such a store may follow, because its read
+    set would describe the store as it was before the entry.
+
+    Without these rules, a replay of the entry could reach a different result.
     """
     if command.store in remade:
         return True

@@ -1,4 +1,4 @@
-"""Makes the proposals of a leader: collected commands, the time, and sometimes a digest of the leader's state."""
+"""Builds a leader's proposals. Each has commands and a timestamp, and some have a digest of the leader's state."""
 
 from __future__ import annotations
 
@@ -34,14 +34,14 @@ from shoal.types import timestamp
 _log = logging.getLogger("shoal.store")
 
 DIGEST_ENTRIES = 1_000
-"""The interval, in entries, at which an entry carries a digest of the preceding state."""
+"""Once in this many entries, an entry carries a digest of the state that precedes it."""
 
 
 class InFlight(msgspec.Struct, eq=False):
-    """The entry being processed.
+    """The log entry that the sequencer is processing.
 
-    `waiting` has the commands for which local callers wait. If this node proposed the entry (`own`), `waiting` has all
-    its commands.
+    `waiting` lists the entry's commands for which local callers wait. If this node proposed the entry (`own`),
+    `waiting` lists all of the entry's commands.
     """
 
     entry: Decidable
@@ -53,10 +53,11 @@ class InFlight(msgspec.Struct, eq=False):
 
 
 def needs_space(command: Command) -> bool:
-    """Whether the command is refused while the disk is full. Other commands free space or settle events.
+    """Return whether the command must be refused while the disk is full.
 
-    An append to a system stream is part of a removal, which frees more space than the append takes. A private
-    snapshot replaces the one before it, and alarms need it to report that the disk is full.
+    Commands that free space or settle events are allowed. So is an append to a system stream, because it records a
+    removal that frees more space than the append takes. Saving a private document is also allowed: it replaces the
+    previous version, and alarms depend on it to report the full disk.
     """
     if isinstance(command, AppendAndSave):
         return not command.urgent
@@ -70,7 +71,10 @@ def needs_space(command: Command) -> bool:
 def make_proposal(
     batch: Sequence[Pending], decider: Decider, clock: Clock, event_time: EventTime
 ) -> Proposal:
-    """Build the next entry. It directly follows the decided entries, unless the membership changes in between."""
+    """Build the proposal for the next log entry.
+
+    That entry will directly follow the last decided entry, unless a membership change comes in between.
+    """
     times = _times(decider, clock, event_time)
     origins = [
         Origin(place, pending.origin.node_id, pending.origin.number)
@@ -85,7 +89,10 @@ def make_proposal(
 
 
 def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
-    """The times for an entry that is proposed now. Logs when clocks begin to disagree, and when they agree again."""
+    """Return the timestamps for an entry that is proposed now.
+
+    Logs a message when the clock and the event timestamps begin to disagree, and when they agree again.
+    """
     reading_us = (reading := clock.wall()).epoch_us
     latest_us = max((memory.state.epoch_us for memory in decider.stores.values()), default=0)
     times = event_time.stamp(reading, clock.monotonic_ms(), decider.time_us)
@@ -113,7 +120,10 @@ _DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
 
 
 def storable(batch: Sequence[Pending], decider: Decider) -> list[Pending]:
-    """Return the commands that can be stored, and fail the others, which validation should have refused."""
+    """Return the commands that can be stored, and fail the others.
+
+    A failure here is a bug, because validation should have refused the command earlier.
+    """
     good: list[Pending] = []
     for pending in batch:
         try:

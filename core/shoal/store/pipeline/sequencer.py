@@ -1,8 +1,9 @@
-"""The sequencer puts all commands of one turn of the event loop into one entry, and decides entries in log order.
+"""The sequencer batches the commands of one event loop iteration into a log entry, and decides entries in order.
 
-Only one entry is processed at a time, and the next one is collected while its sync runs (group commit). This also keeps
-the read set simple: when an entry is proposed, all entries before it are decided. Entries that other nodes proposed
-arrive committed and are decided in the same way. On a follower, commands are forwarded to the leader.
+Only one entry is processed at a time. While that entry is synced to disk, commands are collected for the next entry
+(group commit). This rule also keeps the read set simple: when an entry is proposed, all earlier entries are already
+decided. Entries that other nodes proposed arrive committed and are decided in the same way. A follower forwards its
+commands to the leader.
 """
 
 from __future__ import annotations
@@ -126,7 +127,7 @@ class Sequencer:
         self.term_began: Callable[[], None] = _ignore
         """Called when the first entry of a term has been decided."""
         self.disk_full: DiskFull | None = None
-        """While this is set, appends are refused with it."""
+        """The error with which appends are refused while the disk is full, or None if there is space."""
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, DropStore):
@@ -144,7 +145,7 @@ class Sequencer:
         lane_limit: int = LANE_LIMIT,
         timeout_ms: int = 5_000,
     ) -> asyncio.Future[Any]:
-        """Queue a command. The future gets its result. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
+        """Queue a command, and return a future for its result. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
         if self._closing:
             raise ShuttingDown("the store is closing")
         store = command.store
@@ -184,7 +185,7 @@ class Sequencer:
             self._loop.call_soon(self._turn)
 
     def resume(self) -> None:
-        """Continue after the writer thread has caught up or the leader may have changed."""
+        """Resume processing. Called when the writer thread has caught up, or when the leader may have changed."""
         self._wake()
 
     def _keep_sweeping(self) -> None:
@@ -246,7 +247,7 @@ class Sequencer:
     def _propose_storable(self, batch: list[Pending], *, use_reserve: bool) -> None:
         """Propose the batch without the commands that cannot be stored, so that the others are not affected."""
         good = storable(batch, self.decider)
-        if len(good) == len(batch):  # the error is not in a single command, so the node cannot continue
+        if len(good) == len(batch):  # No single command causes the error, so the node cannot continue.
             self._in_flight = InFlight(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
             self._break(RuntimeError("an entry cannot be proposed, though each of its commands can"))
         elif good:
@@ -263,7 +264,7 @@ class Sequencer:
         self._wake()
 
     def _begin(self, entry: Entry) -> None:
-        """Start to decide a committed entry. It is decided when its read set has arrived."""
+        """Start processing a committed entry. The entry is decided once its read set has been fetched."""
         try:
             decidable, waiting = committed_entry(entry, self._forwarding.take_applied)
         except CodecError as error:
@@ -285,7 +286,7 @@ class Sequencer:
         self._decide_when_ready(in_flight)
 
     async def _search(self, in_flight: InFlight) -> None:
-        """Search for matches of the conditions of an entry, in the state before it."""
+        """Search the database for events that match the entry's append conditions, as of before the entry."""
         try:
             for place, command in enumerate(in_flight.entry.proposal.commands):
                 if isinstance(command, Append) and command.condition is not None:
@@ -308,7 +309,7 @@ class Sequencer:
         self._keep_sweeping()
 
     def connection_broke(self) -> None:
-        """Resend forwarded commands, because they may have been lost."""
+        """Note that forwarded commands may have been lost, so that they are resent."""
         self._forwarding.connection_broke()
 
     def receive_refusal(self, refused: Refused) -> None:
@@ -341,7 +342,7 @@ class Sequencer:
         try:
             self._decide_those_before(proposed.index)
             self.decider.decide(proposed, in_flight.entry, fetched, own=in_flight.own)
-        except Exception as error:  # a defect; nothing may continue from a state that is only partly changed
+        except Exception as error:  # This is a bug. The state may be partly updated, so the node must stop.
             self._break(error)
             if isinstance(error, StateDiverged):
                 return
@@ -355,7 +356,7 @@ class Sequencer:
         self._wake()
 
     def _decide_those_before(self, index: int) -> None:
-        """Decide committed entries before `index`, such as a membership change that overtook the current entry."""
+        """Decide the committed entries before `index`, such as a membership change proposed just before it."""
         while self.committed_entries and self.committed_entries.next_index < index:
             entry = self.committed_entries.take()
             decidable, _ = committed_entry(entry, self._forwarding.take_applied)
@@ -365,7 +366,7 @@ class Sequencer:
         if isinstance(why, DiskFull):
             self._disk_full(batch, why)
             return
-        # The entry will never be applied, so the next leader may propose it.
+        # The entry will never be applied, so its commands can safely be queued for the next leader.
         self._queue.lanes.put_back(batch)
         self._wake()
 
@@ -383,7 +384,11 @@ class Sequencer:
         self._moved.set()
 
     def _disk_full(self, batch: list[Pending], error: DiskFull) -> None:
-        """Refuse appends. Commands that free space are proposed once more, and may use the reserve."""
+        """Handle a proposal that failed because the disk is full.
+
+        Commands that need space fail. The other commands are proposed once more, and may then use the reserved disk
+        space.
+        """
         again: list[Pending] = []
         for pending in batch:
             if needs_space(pending.command) or pending.second_attempt:
@@ -421,7 +426,10 @@ class Sequencer:
     # -- commits of the database -----------------------------------------------------------------
 
     def committed(self, index: int, positions: dict[str, int]) -> None:
-        """Note that SQLite has committed entries up to `index`. Their memory is freed once no entry is in flight."""
+        """Note that SQLite has committed the entries up to `index`.
+
+        Their data is released from memory as soon as no entry is in flight.
+        """
         self.decider.committed = (index, positions)
         if self._in_flight is None:
             self.decider.forget()

@@ -1,4 +1,4 @@
-"""A digest of the state that must be equal on all members, and the comparison with the leader's digest."""
+"""Detects diverging members by comparing a digest of the local state with the leader's digest."""
 
 from __future__ import annotations
 
@@ -12,15 +12,18 @@ from shoal.model.machine.commands import StateDigest
 from shoal.store.state.memory import StoreMemory
 
 FORM = 1
-"""Increase this when the digested data changes, also when a field with a default is added to a subscription's state."""
+"""The version of the digest's format.
+
+Increase it whenever the digested data changes, even if a subscription's state only gains a field with a default.
+"""
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def digest_of(stores: Mapping[str, StoreMemory]) -> int:
-    """The digest of each store's position, event time, subscriptions, and number of ids left by deleted events.
+    """Return a digest of each store's position, latest timestamp, subscriptions and count of deleted ids.
 
-    Its cost grows with the size of the subscriptions' state. At feature level 1 no ids are left, and the digest is the
-    same as in the first release.
+    The cost grows with the size of the subscriptions' state. At feature level 1 the ids of deleted events are not kept,
+    so the digest is the same as in the first release.
     """
     whole = [
         (
@@ -36,7 +39,7 @@ def digest_of(stores: Mapping[str, StoreMemory]) -> int:
 
 
 def check(expected: StateDigest, stores: Mapping[str, StoreMemory]) -> None:
-    """Compare the state with the leader's digest after the same entry. Raises StateDiverged."""
+    """Raise StateDiverged if the local state does not match the leader's digest for the same entry."""
     own = digest_of(stores) if expected.form == FORM else expected.digest
     if own != expected.digest:
         held = ", ".join(

@@ -1,8 +1,8 @@
 """The state of a store in memory: heads of streams, and the tail of events that SQLite has not committed yet.
 
-SQLite commits rarely. So a read takes positions up to `base` from SQLite and later ones from the tail, whatever the
-writer thread has done meanwhile. Nothing is removed from the tail while an entry is undecided, because its read set may
-come from an older state of the file.
+SQLite transactions are committed rarely. A read therefore takes the positions up to `base` from SQLite and the later
+positions from the tail, regardless of the writer thread's progress. Nothing is removed from the tail while an entry is
+undecided, because the entry's read set may come from an older state of the database.
 """
 
 from __future__ import annotations
@@ -47,17 +47,20 @@ class Feed(Protocol):
     """Receives decided changes on the event loop, before the callers get their responses."""
 
     def appended(self, rows: list[Row]) -> None:
-        """The rows of an entry were appended. All other changes of the entry were reported before."""
+        """Handle the rows that an entry appended. The entry's other changes have already been reported."""
 
     def deleted(self, stream_id: str) -> None:
-        """A stream was deleted, or its beginning was removed."""
+        """Handle the deletion of a stream, or the removal of its oldest events."""
 
     def changed(self, change: SubscriptionChange) -> None:
-        """A subscription was changed or deleted."""
+        """Handle the change or deletion of a subscription."""
 
 
 class StoreMemory:
-    """The memory of one store. SQLite has positions up to `base`, and the store was created by the entry `since`."""
+    """The in-memory state of one store.
+
+    SQLite has committed the positions up to `base`. `since` is the index of the log entry that created the store.
+    """
 
     def __init__(
         self, state: StoreState, since: int = 0, subscriptions: dict[str, SubscriptionState] | None = None
@@ -78,12 +81,15 @@ class StoreMemory:
         self._deleted: dict[str, int] = {}
         self._hidden: dict[str, int] = {}
         self.deletes = 0
-        """How many deletes were decided since the start, including removals of the beginning of a stream."""
+        """How many deletes were decided since the node started.
+
+        Removing a stream's oldest events also counts as a delete.
+        """
         self._cuts: deque[tuple[int, Removed]] = deque()
         self.removed = NOTHING_REMOVED
-        """The removals that SQLite has not committed yet, which append conditions must take into account."""
+        """The types and tags of the events whose removal SQLite has not committed yet. Append conditions need them."""
         self.revisions: dict[str, int] = {}
-        """The revisions of the documents that were saved since the start (shoal.store.documents)."""
+        """Maps each document that was saved since the node started to its latest revision (shoal.store.documents)."""
 
     # -- heads -----------------------------------------------------------------------------------
 
@@ -96,23 +102,26 @@ class StoreMemory:
         return self._heads[stream_id]
 
     def learn(self, stream_id: str, head: Head | None) -> None:
-        """Cache a head that was read for an entry.
+        """Cache a stream head from the read set of an entry.
 
-        Only the sequencer may call this, because its reads are never outdated.
+        Only the sequencer may call this method, because only its reads are never outdated.
         """
         self._heads.setdefault(stream_id, head)
 
     def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
-        """Cache a head that a user's read has found, if the cache is less than half full.
+        """Cache a stream head that a client's read has fetched, if the cache is less than half full.
 
-        `times_trimmed` is the value from before the read. If it has changed, the head may be outdated: it may have been
-        changed, and then removed from memory, during the read.
+        Pass the value that `self.times_trimmed` had before the read. If the cache has been trimmed since, the head is
+        not cached, because a newer head may have been evicted during the read.
         """
         if times_trimmed == self.times_trimmed and len(self._heads) < HEADS_CACHED // 2:
             self._heads.setdefault(stream_id, head)
 
     def trim(self) -> None:
-        """Remove heads that can be read from SQLite again. Must not be called while an entry is undecided."""
+        """Evict the heads that SQLite has committed, if the cache is full.
+
+        Must not be called while an entry is undecided.
+        """
         if len(self._heads) > HEADS_CACHED:
             self.times_trimmed += 1
             self._heads = {
@@ -148,9 +157,9 @@ class StoreMemory:
             self._change_subscription(change)
 
     def report_rows(self) -> None:
-        """Report the rows of an entry to the feed together.
+        """Report all rows that an entry appended to `feed` in a single call.
 
-        Reporting them one by one would double the cost of an append.
+        Reporting the rows one by one would double the cost of an append.
         """
         if self._unreported and self.feed is not None:
             rows, self._unreported = self._unreported, []
@@ -173,7 +182,7 @@ class StoreMemory:
             self._unreported.extend(change.rows)
 
     def forget(self, index: int, position: int) -> None:
-        """Remove what SQLite has committed: entries up to `index`, and positions up to `position`."""
+        """Release what SQLite has committed: the deletes up to entry `index`, and the rows up to `position`."""
         self.tail.forget(position)
         if self._deletes and self._deletes[0][0] <= index:
             self._forget_deletes(index)
@@ -184,9 +193,10 @@ class StoreMemory:
         self.base = max(self.base, position)
 
     def _forget_deletes(self, index: int) -> None:
-        """Remove committed deletes.
+        """Stop tracking the deletes that SQLite has committed.
 
-        The mapping is replaced, because reads in progress on an older database snapshot still need the old mapping.
+        `_hidden` is replaced rather than modified, because reads in progress on an older database snapshot still need
+        the old mapping.
         """
         while self._deletes and self._deletes[0][0] <= index:
             _, stream_id = self._deletes.popleft()
@@ -196,7 +206,7 @@ class StoreMemory:
         self._hidden = {stream_id: self._hidden[stream_id] for stream_id in self._deleted}
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
-        """The event with that id among the stream's rows in the tail."""
+        """Look up an event id among the stream's rows in the tail. Returns None if the id is not there."""
         row = self.tail.of_id(stream_id, event_id)
         return None if row is None else stored_id_of(row)
 
@@ -205,7 +215,10 @@ class StoreMemory:
         return row[VERSION] < self._hidden.get(row[STREAM_ID], 0)
 
     def readable_now(self) -> Callable[[list[Row]], list[Row]]:
-        """A function that removes rows hidden by the deletes known now, even if SQLite commits these meanwhile."""
+        """Return a function that filters out the rows hidden by the currently uncommitted deletes.
+
+        The function stays valid after SQLite commits those deletes.
+        """
         hidden = self._hidden
         return (
             (lambda rows: [row for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)])
@@ -214,19 +227,22 @@ class StoreMemory:
         )
 
     def changed_heads(self) -> dict[str, Head]:
-        """The heads of streams that SQLite has not committed in their latest state."""
+        """Return the heads of the streams with changes that SQLite has not committed yet."""
         heads = {name: self._heads[name] for name in (*self.tail.streams, *self._deleted)}
         return {name: head for name, head in heads.items() if head is not None}
 
     def hidden(self) -> Mapping[str, int]:
-        """For streams with deletes that SQLite has not committed, the first version that can be read.
+        """Map each stream with an uncommitted delete to its first readable version.
 
-        Later deletes are added to the returned mapping, and none is removed from it.
+        The returned mapping may gain entries from later deletes, but never loses any.
         """
         return self._hidden
 
     def is_readable(self, stream_id: str, version: int, deletes: int) -> bool:
-        """Whether an event that was readable after the first `deletes` deletes is certainly still readable."""
+        """Return whether an event that was readable earlier is certain to be readable still.
+
+        `deletes` is the value that `self.deletes` had when the event was known to be readable.
+        """
         if stream_id not in self._heads:
             return self.deletes == deletes
         head = self._heads[stream_id]
@@ -235,7 +251,7 @@ class StoreMemory:
     def matching(
         self, selection: EventFilter, low: int, high: int, count: int, *, backward: bool
     ) -> list[Row]:
-        """At most `count` readable rows in the tail that the selection matches."""
+        """Return up to `count` readable rows from the tail that match `selection`."""
         matches = compile_filter(selection)
         span = span_of(selection)
         found: list[Row] = []
@@ -249,12 +265,15 @@ class StoreMemory:
         return found
 
     def first_match(self, query: Query, after: int) -> int | None:
-        """The lowest position after `after` in the tail that the query matches."""
+        """Return the position of the first event in the tail that follows `after` and matches `query`, or None."""
         selection = EventFilter(query=query, system=True)
         found = self.matching(selection, after + 1, self.state.position, 1, backward=False)
         return found[0][POSITION] if found else None
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """The last position beyond `after` of a removed event that may match. Only uncommitted removals count."""
+        """Return the last position beyond `after` at which a removed event may have matched `query`, or None.
+
+        Only the removals that SQLite has not committed are considered.
+        """
         position = last_match(query, self.removed.last_of)
         return position if position > after else None

@@ -1,6 +1,7 @@
-"""The rows that SQLite has not committed, with the same indexes as the database: position, stream, id, type and tag.
+"""Keeps in memory the event rows that SQLite has not committed yet.
 
-So the cost of a read depends on the number of matches, and not on how far SQLite is behind.
+Like the database, the tail is indexed by position, stream, id, type and tag. The cost of a read therefore depends on
+the number of matches, and not on how far SQLite is behind.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class _Stream:
 
 
 class _Run(NamedTuple):
-    """The part from index `start` to `stop` of an ascending list of positions."""
+    """The slice `[start:stop]` of an ascending list of positions, without a copy of the list."""
 
     positions: Sequence[int]
     start: int
@@ -49,7 +50,7 @@ class _Run(NamedTuple):
 
 
 class MemoryTail:
-    """Rows in the order of their positions, without gaps."""
+    """The event rows that SQLite has not committed yet, in position order and without gaps."""
 
     def __init__(self) -> None:
         self._rows: list[Row] = []
@@ -87,14 +88,15 @@ class MemoryTail:
                 continue
             if stream.ids is not None:
                 for row in islice(stream.rows, gone):
-                    if stream.ids.get(row[EVENT_ID]) is row:  # otherwise a later event has the same id
+                    # A later event may have reused the id, and its index entry must stay.
+                    if stream.ids.get(row[EVENT_ID]) is row:
                         del stream.ids[row[EVENT_ID]]
             del stream.rows[:gone]
         del self._rows[:count]
         self._outdate(min(count, self._indexed))
 
     def _outdate(self, count: int) -> None:
-        """Count removed rows that are still in the indexes of types and tags.
+        """Note that `count` removed rows are still listed in the type and tag indexes.
 
         The indexes are cleared when most of their entries are outdated.
         """
@@ -109,20 +111,20 @@ class MemoryTail:
 
     @property
     def streams(self) -> Iterable[str]:
-        """The streams that have rows here."""
+        """The ids of the streams that have rows in the tail."""
         return self._streams.keys()
 
     def __contains__(self, stream_id: str) -> bool:
-        """Whether the stream has rows here."""
+        """Return whether the stream has rows in the tail."""
         return stream_id in self._streams
 
     def first_version(self, stream_id: str) -> int | None:
-        """The version of the stream's first row, or None if it has none."""
+        """Return the version of the stream's first row in the tail, or None if there is no such row."""
         stream = self._streams.get(stream_id)
         return None if stream is None else stream.rows[0][VERSION]
 
     def of_id(self, stream_id: str, event_id: bytes | str) -> Row | None:
-        """The row of the stream that has this event id."""
+        """Return the stream's row with this event id, or None."""
         stream = self._streams.get(stream_id)
         if stream is None:
             return None
@@ -131,7 +133,7 @@ class MemoryTail:
         return stream.ids.get(event_id)
 
     def of_stream(self, stream_id: str, low: int, high: int, count: int, *, backward: bool) -> list[Row]:
-        """The rows of the stream with versions from `low` to `high`, at most `count`."""
+        """Return up to `count` of the stream's rows with versions from `low` to `high`."""
         stream = self._streams.get(stream_id)
         if stream is None:
             return []
@@ -160,10 +162,10 @@ class MemoryTail:
         return map(self._rows.__getitem__, reversed(places) if backward else places)
 
     def candidates(self, selection: EventFilter, low: int, high: int, *, backward: bool) -> Iterator[Row]:
-        """Rows with positions from `low` to `high` that may match the selection, in order and without duplicates.
+        """Return the rows with positions from `low` to `high` that may match `selection`.
 
-        For each item of a query, these are the rows with the rarest of its tags or with one of its types. Consume the
-        iterator before the tail changes.
+        The rows are in order and without duplicates. Each item of a query contributes either the rows with its rarest
+        tag or the rows with any of its types, whichever are fewer. Consume the iterator before the tail changes.
         """
         items = items_of(selection)
         if items is None or not self._rows:
@@ -188,7 +190,7 @@ class MemoryTail:
         return of_types
 
     def _index(self) -> None:
-        """Add new rows to the indexes of types and tags. This is done only when a read needs them."""
+        """Add the new rows to the type and tag indexes. Indexing is deferred until a read needs it."""
         for row in self._rows[self._indexed :]:
             self._of_type.setdefault(row[EVENT_TYPE], []).append(row[POSITION])
             if row[TAGS] is not None:

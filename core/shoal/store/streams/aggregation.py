@@ -1,4 +1,4 @@
-"""Folds a stream into one state, a page at a time. It uses only calls that every kind of store offers."""
+"""Folds a stream into one state, a page at a time, using only calls that every kind of store offers."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from shoal.types import (
 FOLD_PAGE: Final = 1_000
 
 FindSnapshot = Callable[[str, int], Awaitable[Snapshot | None]]
-"""Finds a stream's latest snapshot, up to a version, from which folding can continue."""
+"""A function that returns a stream's latest usable snapshot at or before a given version, or None."""
 
 
 class AggregateRequest(NamedTuple):
@@ -41,7 +41,10 @@ class AggregateRequest(NamedTuple):
 
 
 class Aggregation:
-    """Computes one aggregate. `turn` limits concurrency, and is held for each page. Raises InvalidRequest."""
+    """Computes one aggregate. Raises InvalidRequest if the request is invalid.
+
+    `turn` returns a context manager that limits concurrency. It is entered once for each page.
+    """
 
     def __init__(
         self,
@@ -63,7 +66,7 @@ class Aggregation:
         self._decode = exact_value if request.exact else decode_payload
 
     async def result(self, find_snapshot: FindSnapshot) -> AggregateResult:
-        """The aggregate. Raises the errors of shoal.store.api.Store.aggregate."""
+        """Compute and return the aggregate. Raises the errors of shoal.store.api.Store.aggregate."""
         request = self._request
         async with self._turn():
             last, snapshot_limit = await self._versions()
@@ -75,7 +78,10 @@ class Aggregation:
         return AggregateResult(last, aggregates.finalize(state) if request.finalize else state)
 
     async def snapshot_among(self, snapshots: Snapshots, stream_id: str, last: int) -> Snapshot | None:
-        """A `FindSnapshot` for any store. It ignores snapshots that were saved before the event of their version."""
+        """Return the latest snapshot at or before version `last`, using only the public store interface.
+
+        A snapshot is ignored if it was saved before the event with the same version was stored.
+        """
         for snapshot in reversed(await snapshots.list(stream_id, consistency=self._consistency)):
             if snapshot.version <= last:
                 events = await self._streams.read(
@@ -86,9 +92,9 @@ class Aggregation:
         return None
 
     async def _versions(self) -> tuple[int, int]:
-        """The last version to fold, and the highest version of a snapshot that may be used.
+        """Return the last version to fold, and the highest version that a starting snapshot may have.
 
-        A later snapshot would include an event that happened after `until`.
+        A snapshot with a higher version would include an event that happened after `until`.
         """
         stream_id, at, until_us = self._request.stream_id, self._request.at, self._until_us
         read, consistency = self._streams.read, self._consistency
@@ -97,7 +103,8 @@ class Aggregation:
         if until_us is None:
             return last, last
         begins_at = first.begins_at
-        # The times of removed events are unknown, except that they precede the arrival of the first remaining event.
+        # The times of removed events are unknown. They are only known to precede the arrival of the first remaining
+        # event.
         certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
@@ -108,7 +115,7 @@ class Aggregation:
             )
         latest = await read(stream_id, last, 1, "backward", until=until_us, consistency=consistency)
         if not latest and begins_at is not None:
-            return last, last  # only removed events are wanted, which a snapshot may cover
+            return last, last  # All requested events were removed, but a snapshot may still cover them.
         if not latest:
             raise NotFound(
                 f"no event of {stream_id!r} had happened by {timestamp(until_us)}", stream_id=stream_id
@@ -140,12 +147,16 @@ class Aggregation:
     async def _fold_page(
         self, state: dict[str, Any], at: int | None, last: int, direction: Direction
     ) -> tuple[dict[str, Any], int | None]:
-        """Fold the page that begins at version `at` into `state`. Also returns the version of the next page."""
+        """Fold the page that begins at version `at` into `state`.
+
+        Returns the new state, and the version at which the next page begins.
+        """
         stream_id, until_us = self._request.stream_id, self._until_us
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
-        # A snapshot cannot help a fold from the right, because it covers the events that come last there.
+        # A fold from the right needs the whole stream. It handles the oldest events last, so it cannot start from a
+        # snapshot.
         if at is None or direction == "backward":
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)

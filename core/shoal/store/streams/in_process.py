@@ -118,9 +118,11 @@ class InProcessStreams(Streams):
         history: str | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """Yield the events of `tail` in small pages, each with the store's head if it reaches the head, else None.
+        """Yield the events of `tail` in small pages, as pairs of (events, head).
 
-        The caller may clear a page to free its events. `consistency` applies to the check of the unit of `since`.
+        `head` is the store's last position if the page has caught up with it, and None otherwise. The caller may clear
+        the list to free its events. `consistency` applies only to the read that checks whether `since` is in the right
+        unit.
         """
 
     async def read_event(
@@ -193,7 +195,7 @@ class InProcessStreams(Streams):
         return ScavengedStreams(done, uncovered, None)
 
     async def _matching(self, pattern: str, start: str | None) -> AsyncIterator[str]:
-        """The ids of matching streams in ascending order, beginning with `start`."""
+        """Yield the ids of the streams that match `pattern` in ascending order, beginning with `start`."""
         system = pattern.startswith(SYSTEM_PREFIX)
         matches = compile_wildcard(pattern)
         if start is not None and matches(start) and (system or not start.startswith(SYSTEM_PREFIX)):

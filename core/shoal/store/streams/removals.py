@@ -24,10 +24,10 @@ from shoal.types import (
 )
 
 STREAMS_AT_ONCE: Final = 200
-"""How many streams a call with a limit visits, so that the call returns in time even if there is little to remove."""
+"""The most streams that `scavenge_matching` visits when given a `limit`, so that it returns in time."""
 
 MAX_CLOCK_LAG_US: Final = 365 * 86_400_000_000
-"""The maximum amount by which a clock that is not yet trusted is assumed to be behind."""
+"""An untrusted clock is assumed to be behind the real time by at most this much."""
 
 
 class NotCovered(InvalidRequest):
@@ -55,15 +55,16 @@ def check_removal(
 
 
 def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
-    """The version of the first event that happened at `before_us` or later, or None if there is none.
+    """Return the version of the first event that happened at or after `before_us`, or None.
 
-    If an event is dated later than its arrival according to a trusted clock, the time of arrival is used.
+    If a trusted clock shows that an event arrived before its stated time, the time of arrival is used instead.
     """
     now_us, quality = clock.reading
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
         trust = now_us, clock.since_us
-    else:  # the sender may know the time better than the node, so only an absurd time is overridden
+    # The clock is not trusted and the client may know the time better, so only absurd event times are capped.
+    else:
         trust = None if quality == "unknown" else max(now_us, before_us) + MAX_CLOCK_LAG_US, MAX_VERSION
     return next(
         (row[VERSION] for row in rows if capped_us(happened(row), row[CLOCK_US], *trust) >= before_us), None
@@ -73,7 +74,7 @@ def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int 
 def end_of_removal(
     head: Head, before_version: int | None, recent: int | None, keep_versions: int | None
 ) -> int:
-    """The first version to keep. `recent` is the version of the first event that is recent enough, if there is one."""
+    """Return the first version to keep. `recent` is the first version that is too new to remove, or None."""
     end = head.version
     if before_version is not None:
         end = min(end, before_version)

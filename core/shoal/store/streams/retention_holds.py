@@ -1,4 +1,4 @@
-"""Finds the events that subscriptions have not settled, which are protected from removal."""
+"""Protects events from removal while a subscription has not settled them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LOSSES: Final = "$retention"
 """The stream that records which events were removed before a subscription had settled them."""
 LOST: Final = "unsettled-events-removed"
 RECORDED_AT_ONCE: Final = 1_000
-"""How many losses one command records."""
+"""The maximum number of events that one command appends to the `LOSSES` stream."""
 
 
 class Backlog(NamedTuple):
@@ -37,10 +37,11 @@ class Backlog(NamedTuple):
 
 
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
-    """The current time if the subscription has been stalled so long that it protects only recent events, else None.
+    """Return the current time if the subscription's retention hold has expired, else None.
 
-    Like every rule about age, this one applies only while the clock is trusted. A clock that is corrected by a year
-    must not end the protection.
+    The hold expires when the subscription has been stalled for too long, and then protects only recent events. Like
+    every rule about age, expiry applies only while the clock is trusted. Otherwise a large clock correction could end
+    the protection.
     """
     now_us = context.steady_us()
     if now_us is None:
@@ -50,7 +51,7 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
 
 
 async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) -> list[Backlog]:
-    """The backlog of each subscription that may have unsettled events among the versions from `first` to `end - 1`."""
+    """Return a `Backlog` for each subscription that may not have settled the versions `first` to `end - 1`."""
     found: list[Backlog] = []
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
@@ -75,7 +76,7 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
 
 
 async def _names(context: StoreContext, stream_id: str, first: int, end: int) -> Removed:
-    """The last positions of the event types and tags in a range of versions."""
+    """Return the last position of each event type and tag among the versions from `first` to `end - 1`."""
     parts = []
     for low in range(first, end, SCAN_LIMIT):
         high = min(end, low + SCAN_LIMIT) - 1
@@ -94,7 +95,10 @@ def selects_stream(selector: Selector, stream_id: str) -> bool:
 
 
 def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
-    """Whether the selector may match events after a position. `removed` has the last positions of types and tags."""
+    """Return whether the selector may match any of the events to be removed that follow position `after`.
+
+    `removed` gives the last position of each type and tag among those events.
+    """
     selection = selector.selection
     if selection.types:
         return any(removed.last_of("type", name) > after for name in selection.types)
@@ -105,10 +109,11 @@ def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
 
 
 async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
-    """Record in a system stream what subscriptions lose when the events before version `end` are removed.
+    """Record in a system stream which unsettled events will be lost by removing the versions before `end`.
 
-    The record is durable before the removal, even if the disk is full (`shoal.store.pipeline.proposal.needs_space`).
-    Raises DiskFull if even the reserve has no free space, in which case nothing may be removed.
+    The record is made durable before the removal, even if the disk is full
+    (`shoal.store.pipeline.proposal.needs_space`). Raises DiskFull if the reserved disk space is also used up, in which
+    case nothing may be removed.
     """
     for start in range(0, len(lost), RECORDED_AT_ONCE):
         part = lost[start : start + RECORDED_AT_ONCE]

@@ -16,12 +16,12 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 
 CONCURRENT_SCANS: Final = 2
-"""Further scans wait without a thread, so that a dashboard with many charts does not block other requests."""
+"""How many scans run at once. Others wait without a thread, so that a large dashboard cannot block other requests."""
 WAITING_SCANS: Final = 64
 
 
 class LocalScans:
-    """The scans of one store. They read local data, so the caller must first pass the read barrier."""
+    """Runs the scans of one store. Scans read local data, so the caller must await the read barrier first."""
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
@@ -30,7 +30,10 @@ class LocalScans:
         )
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """A numeric field over time, from a sample if reading all events times out. Raises Timeout, TooBusy."""
+        """Return the values of a numeric field over time. Raises Timeout, TooBusy.
+
+        If reading all events times out, a sample is read instead.
+        """
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
@@ -46,7 +49,10 @@ class LocalScans:
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction
     ) -> EventsPage:
-        """A page of the related events, with the paging of `read_events`. Raises InvalidRequest, Timeout, TooBusy."""
+        """Return a page of the events whose metadata matches `relation`. Paging works as in `read_events`.
+
+        Raises InvalidRequest, Timeout, TooBusy.
+        """
         context = self._context
         backward = direction == "backward"
         if after is not None:

@@ -16,11 +16,11 @@ from shoal.store.streams.removals import (
 from shoal.store.streams.retention_holds import SCAN_LIMIT
 
 NAMES_BYTES: Final = 256 * 1024
-"""How many bytes of event types and tags one command may have. The rest goes into further commands."""
+"""The maximum size of the event type and tag names in one `CutStream` command. A larger removal is split."""
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:
-    """The version of the first event that is too recent for a removal before `before_us`, or None."""
+    """Return the version of the stream's first event that happened at or after `before_us`, or None."""
     count = 1
     at: int | None = head.visible_from
     while at is not None:
@@ -30,12 +30,13 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
         )
         if (found := first_recent(rows, before_us, context.clock_state())) is not None:
             return found
-        count = min(2 * count, context.limits.page_events)  # the first candidate nearly always qualifies
+        # Start with one row and grow from there, because the first row is nearly always the result.
+        count = min(2 * count, context.limits.page_events)
     return None
 
 
 async def size_before(context: StoreContext, stream_id: str, head: Head, end: int) -> int:
-    """The size in bytes of the events before version `end`. For many events it is estimated without a scan."""
+    """Return the size in bytes of the events before version `end`. A large range is estimated, not scanned."""
     start = head.visible_from
     if end - start <= SCAN_LIMIT:
         part = await context.read_applied(context.queries.removable, stream_id, start, end - 1)

@@ -73,7 +73,7 @@ class LocalSnapshots(Snapshots):
         return found[0]
 
     async def latest_up_to(self, stream_id: str, version: int) -> Snapshot | None:
-        """The latest snapshot up to `version` that covers all earlier events, so that folding can continue from it."""
+        """Return the latest snapshot at or before `version` from which a fold can continue, or None."""
         context = self._context
         return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
 
@@ -81,7 +81,7 @@ class LocalSnapshots(Snapshots):
         return await self._find(stream_id, None, consistency, latest=False)
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
-        """The size in bytes of each snapshot that `list` would return on this node now, by version."""
+        """Map the version of each of the stream's snapshots to its size in bytes, without a read barrier."""
         context = self._context
         payload.check_stream_id(stream_id, context.limits)
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)

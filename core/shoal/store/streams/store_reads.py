@@ -1,4 +1,7 @@
-"""Reads over all streams in the order of positions. SQLite has positions up to `base`, and memory has the rest."""
+"""Reads across all streams, in position order.
+
+Positions up to `StoreMemory.base` are read from SQLite, and later positions from memory.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +51,10 @@ async def read_forward(
 async def read_backward(
     context: StoreContext, selection: EventFilter, after: int | None, count: int
 ) -> EventsPage:
-    """A page of the selected events before position `after` (None: from the head), in descending order."""
+    """Return a page of the selected events before position `after`, in descending order.
+
+    If `after` is None, the page begins with the store's last event.
+    """
     memory = context.memory
     head, base, deletes = memory.state.position, memory.base, memory.deletes
     high = head if after is None else min(after - 1, head)
@@ -83,7 +89,7 @@ async def tail_all(
 
 
 def _still_readable(memory: StoreMemory, rows: list[Row], deletes: int) -> list[Row]:
-    """Drop the rows of streams that were deleted during the SQLite query, which includes rows taken from memory."""
+    """Filter out the rows whose streams were deleted during the SQLite query, even rows taken from memory."""
     if memory.deletes == deletes:
         return rows
     return [row for row in rows if memory.is_readable(row[STREAM_ID], row[VERSION], memory.deletes)]

@@ -27,13 +27,16 @@ from shoal.types import (
 
 TAIL_PAGE = 500
 TAIL_BYTES = 256 * 1024
-"""The pages of a tail are small, because a node may serve hundreds of tails at once."""
+"""The size limits for one page of `Streams.tail`.
+
+They are small, because a node may serve hundreds of tails at once.
+"""
 
 
 async def read_page(
     context: StoreContext, stream_id: str, start: int | None, count: int, page_bytes: int, *, backward: bool
 ) -> StreamPage:
-    """A page of a stream, joined from SQLite and the in-memory tail."""
+    """Return a page of a stream, combining rows from SQLite and from the in-memory tail."""
     memory = context.memory
     head = await live_head(context, stream_id)
     low, high = _version_range(head, start, backward=backward)
@@ -48,7 +51,7 @@ async def read_page(
             context.queries.stream_rows, stream_id, low, min(high, edge), bounds
         )
         rows = _join(stored, in_tail, edge - low + 1, count, backward=backward, last=min(high, edge))
-    if in_tail:  # otherwise SQLite has limited the page already
+    if in_tail:  # A page that comes entirely from SQLite is already within the byte limit.
         rows, _ = take(rows, page_bytes)
     return _stream_page(stream_id, head, rows, low, backward=backward)
 
@@ -63,7 +66,10 @@ async def read_page_within(
     when: Span,
     backward: bool,
 ) -> StreamPage:
-    """Read like `read_page`, but only events within a time range. A page may be short although more follow."""
+    """Return a page as `read_page` does, but only with the events in the time range `when`.
+
+    A page may have fewer than `count` events even though more events follow.
+    """
     memory = context.memory
     head = await live_head(context, stream_id)
     low, high = _version_range(head, start, backward=backward)
@@ -108,7 +114,7 @@ async def live_head(context: StoreContext, stream_id: str) -> Head:
 
 
 async def find_head(context: StoreContext, stream_id: str) -> Head | None:
-    """The head of a stream from memory or else from SQLite, or None if the stream never existed."""
+    """Return the head of a stream, or None if the stream never existed. Tries memory first, then SQLite."""
     memory = context.memory
     return memory.head(stream_id) if memory.knows(stream_id) else await _fetch_head(context, stream_id)
 
@@ -118,7 +124,8 @@ async def _fetch_head(context: StoreContext, stream_id: str) -> Head | None:
     times_trimmed = before.times_trimmed
     found: Head | None = await context.reader.run(context.queries.head, stream_id)
     before.learn_from_read(stream_id, found, times_trimmed)
-    memory = context.memory  # a new object if the store was dropped and created again meanwhile
+    # Look the memory up again, because the store may have been dropped and created again during the query.
+    memory = context.memory
     return memory.head(stream_id) if memory.knows(stream_id) else found
 
 
@@ -137,11 +144,11 @@ async def tail_stream(
         head = context.memory.state.position
         try:
             page = await read(context, stream_id, version, count, page_bytes, backward=False)
-        # The stream may be created again; after a hard delete, StreamTombstoned ends the tail.
+        # Keep waiting, because the stream may be created later. After a hard delete, StreamTombstoned ends the tail.
         except StreamNotFound:
             yield [], head
             continue
-        # The list is changed in place, so that the caller frees the events by clearing the list.
+        # Filter in place, so that no second list keeps the events alive after the caller clears this list.
         page.events[:] = [event for event in page.events if event.position > at]
         version = max(version or 0, page.version + 1) if page.next is None else page.next
         yield page.events, head if page.next is None else None
@@ -162,7 +169,7 @@ def _last_stored(memory: StoreMemory, stream_id: str, head: Head) -> int:
 
 
 def listed(prefix: str, pattern: str | None, after: str | None, *, system: bool) -> Callable[[str], bool]:
-    """A predicate that filters the ids of in-memory streams in the same way as `Queries.streams` does in SQL."""
+    """Return a predicate on stream ids that applies the same filters as `Queries.streams` does in SQL."""
     matches = None if pattern is None else compile_wildcard(pattern)
     hidden = "" if system or prefix.startswith(payload.SYSTEM_PREFIX) else payload.SYSTEM_PREFIX
     return lambda name: (
@@ -176,7 +183,10 @@ def listed(prefix: str, pattern: str | None, after: str | None, *, system: bool)
 def _join(
     stored: list[Row], in_tail: list[Row], expected: int, count: int, *, backward: bool, last: int
 ) -> list[Row]:
-    """Join the rows from SQLite and from the tail, unless the byte limit truncated the rows from SQLite."""
+    """Join the rows from SQLite and from the tail, in reading order.
+
+    If the byte limit cut a forward read from SQLite short, the tail's rows are left out to avoid a gap.
+    """
     if backward:
         return in_tail + stored
     cut_short = len(stored) < min(expected, count) and (not stored or stored[-1][VERSION] < last)

@@ -109,7 +109,10 @@ class LocalStreams(InProcessStreams):
         return context.submit(command, writes[0].stream_id, size)
 
     async def _append_observed(self, command: Append, size: int) -> AppendedMany:
-        """Append with telemetry for each write. A `telemetry.Span` would cost more than the handlers do."""
+        """Append, and emit telemetry events for each write.
+
+        `telemetry.Span` is not used, because its overhead would exceed the cost of the telemetry handlers.
+        """
         store_id, writes = command.store, command.writes
         if telemetry.enabled(telemetry.STREAM_WRITE_START):
             _emit_started(command)
@@ -150,7 +153,7 @@ class LocalStreams(InProcessStreams):
             )
 
     def _check_writes(self, writes: list[Write]) -> int:
-        """Refuse invalid writes. Returns how many bytes of memory the append takes."""
+        """Validate the writes, and return how many bytes of memory the append takes."""
         limits = self._context.limits
         memory = self._context.memory
         if len(writes) != 1:
@@ -158,7 +161,7 @@ class LocalStreams(InProcessStreams):
         count = size = 0
         for write in writes:
             stream_id = write.stream_id
-            # The id of a stream in the tail was checked earlier, unless the stream is a system stream.
+            # Skip validating the id of a stream that was appended to recently. System streams must always be refused.
             if (
                 type(stream_id) is not str
                 or stream_id not in memory.tail
@@ -173,7 +176,7 @@ class LocalStreams(InProcessStreams):
         # The encoded size is less than eight times the estimate, so only large appends need to be measured exactly.
         if 8 * size > limits.body_bytes:
             encoded = entry_bytes(writes)
-            # An HTTP body has some overhead of its own.
+            # Allow a margin above the HTTP body limit, because the two encodings differ in overhead.
             if encoded > limits.body_bytes + limits.body_bytes // 16:
                 raise BodyTooLarge(
                     f"the events have {encoded} bytes, but an append allows at most {limits.body_bytes}",
@@ -313,7 +316,8 @@ class LocalStreams(InProcessStreams):
                 payload.check_stream_id(value, context.limits, name)
         await context.read_barrier(consistency)
         changed = context.memory.changed_heads()
-        limit = count + sum(not head.live for head in changed.values())  # deleted streams are removed below
+        # Fetch extra rows, because streams with uncommitted deletes are filtered out below.
+        limit = count + sum(not head.live for head in changed.values())
         stored = await context.reader.run(context.queries.streams, prefix, pattern, after, limit, system)
         found = [stream for stream in stored if stream.stream_id not in changed]
         listed = stream_reads.listed(prefix, pattern, after, system=system)
@@ -384,7 +388,7 @@ class LocalStreams(InProcessStreams):
         return Event.of_row(rows[0])
 
     async def events_with_ids(self, event_ids: Sequence[str]) -> list[Event]:
-        """The readable events on this node that have one of these ids, in any stream."""
+        """Return the readable events on this node that have any of these ids, from all streams."""
         find = self._context.queries.events_of_id
         rows = await self._context.read_applied(
             lambda connection: [row for each in event_ids for row in find(connection, pack(each), None)]
@@ -392,7 +396,7 @@ class LocalStreams(InProcessStreams):
         return [Event.of_row(row) for row in rows]
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
-        """Wait for the leader once, so that the pages can be read locally."""
+        """Await the read barrier once, so that all pages can then be read with `local` consistency."""
         await self._context.read_barrier(consistency)
         return "local"
 

@@ -21,7 +21,7 @@ class LocalCorrections:
         return self._context.memory.state.corrections
 
     async def add(self, new: Correction) -> None:
-        """Correct the time of the events in a range of positions. Can be repeated safely. Raises InvalidRequest."""
+        """Correct the times of the events in a range of positions. The call is idempotent. Raises InvalidRequest."""
         await self._change(CorrectTimes(self._context.name, new=new))
 
     async def take_back(self, correction_id: str) -> None:

@@ -1,4 +1,4 @@
-"""Writes what consumers have settled to the log, one `Settle` command at a time."""
+"""Writes consumers' acks and nacks to the replicated log, one `Settle` command at a time."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ POSITION_BYTES = 10
 
 
 class AckWriter:
-    """The `Settle` commands of one generation of a subscription, and the futures of the callers that wait for them.
+    """Submits a subscription's `Settle` commands, and tracks the callers that wait for them.
 
-    The dispatcher calls `request`, `submit` and `finish` in that order. Each future resolves to the new checkpoint.
+    A reset of the subscription starts a new generation (`life`), which gets a new writer. The dispatcher calls
+    `request`, `submit` and `finish` in that order. Each caller's future resolves to the new checkpoint.
     """
 
     def __init__(self, context: StoreContext, name: str, life: int) -> None:
@@ -42,7 +43,10 @@ class AckWriter:
         return self.requested
 
     def submit(self, settlement: Settlement) -> asyncio.Future[Any]:
-        """Submit the requested command. Raises ShoalError if it is refused; `finish` must be called in either case."""
+        """Submit the requested command. Raises ShoalError if the command is refused.
+
+        The caller must call `finish` whether or not the command is refused.
+        """
         self.in_flight, self.requested = self.requested, None
         command = Settle(
             self._context.name,

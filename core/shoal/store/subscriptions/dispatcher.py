@@ -1,7 +1,7 @@
-"""Serves the consumers of one subscription, and supplies time and I/O to its pure `Delivery`.
+"""Serves the consumers of one subscription, by supplying time and I/O to its `Delivery` state machine.
 
-Only the dispatcher changes the `Delivery`. It reads events from a `Source`, writes acknowledgements through an
-`AckWriter`, and keeps waiting consumers in `OpenCalls`.
+Only the dispatcher changes the `Delivery`. The dispatcher reads events from a `Source`, writes acknowledgements through
+an `AckWriter`, and keeps waiting consumers in `OpenCalls`.
 """
 
 from __future__ import annotations
@@ -30,16 +30,19 @@ from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import Delivered, NackAction
 
 PAUSE_S = 1
-"""How long to wait before consumers try again after a settlement could not be stored."""
+"""How long consumers wait before they try again, after a `Settle` command has failed."""
 REPLAY_ROWS = 1_000
 ADVANCE = 100_000
-"""The checkpoint is stored after this many positions without a match, so that a restart need not search them again."""
+"""Store the checkpoint once it can advance by this many positions, so that a restart need not search them again."""
 
 _log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """Delivers a subscription while it has consumers. `resumed` is true if an earlier leader may have served it."""
+    """Delivers the events of one subscription to its consumers.
+
+    `resumed` is true if an earlier leader may already have delivered events of this subscription.
+    """
 
     def __init__(
         self,
@@ -72,7 +75,7 @@ class Dispatcher:
         )
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
-        """Begin a generation. A batch that is being made for the previous generation will be empty."""
+        """Start delivering afresh, on creation or after a reset. A batch begun before the reset will be empty."""
         self.delivery = delivery
         self._writer = AckWriter(self._context, self._name, delivery.life)
         self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
@@ -119,10 +122,10 @@ class Dispatcher:
         return self.delivery.consumers.active() if self.delivery.options.strategy == "single" else None
 
     async def push(self, consumer: str, prefetch: int) -> AsyncGenerator[list[Delivered], None]:
-        """Lease events whenever the consumer holds fewer than `prefetch`, until the consumer leaves.
+        """Yield batches of leased events to a consumer until it leaves, keeping at most `prefetch` events leased.
 
-        If the generator is closed, the consumer counts as lost. Raises LeaseExpired if the consumer has settled nothing
-        for too long; other consumers then get its events.
+        If the generator is closed, the consumer is treated as lost. Raises LeaseExpired if the consumer has settled
+        nothing for too long; other consumers then get its events.
         """
         call = self._enter(consumer, pushed=True)
         try:
@@ -156,9 +159,8 @@ class Dispatcher:
             self._calls.end(consumer, timed_out=True)
         item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
         if item is not None and not self._logged_overdue:
-            self._logged_overdue = (
-                True  # one warning is enough, because an option or the consumer has to change
-            )
+            # Warn only once, because the problem recurs until an option or the consumer is changed.
+            self._logged_overdue = True
             _log.warning(
                 "subscription %r: consumer %r has not acked %s@%d within ack_timeout_ms, %d ms, so others may take it. "
                 "If the work takes longer, extend the event meanwhile (subscription.run does), or raise ack_timeout_ms",
@@ -191,8 +193,9 @@ class Dispatcher:
             try:
                 self._expire()
                 batch = await self._next_batch(consumer, count)
-            finally:  # other consumers are still waiting, even if this call has failed or was cancelled
-                self._replicate()  # failures were counted for events that were leased again
+            finally:  # Wake the other waiting consumers even if this call failed or was cancelled.
+                # Leasing an event again may have raised its failure count, which must be replicated.
+                self._replicate()
                 self._wake_or_listen()
                 self._set_timer()
         if batch and telemetry.enabled(telemetry.SUBSCRIPTION_EVENT_DELIVERED):
@@ -202,7 +205,10 @@ class Dispatcher:
         return batch
 
     def _wake_or_listen(self) -> None:
-        """Wake the waiting consumers, or listen for new events again, because a read stops the source's listening."""
+        """Wake the waiting consumers if there is more to read, and otherwise listen for new events.
+
+        Every read makes the source stop listening, so listening must be restarted here.
+        """
         if self._calls.waiting:
             if self._can_read_more(self.delivery):
                 self._wake()
@@ -230,15 +236,18 @@ class Dispatcher:
             items = await self._lease_next(delivery, consumer, count)
             if not items:
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
-                    self._replicate_soon()  # a lazy ack would wait longer, but a consumer needs the events now
+                    # Replicate now, even with lazy acks, because this consumer gets no events until the acks are
+                    # stored.
+                    self._replicate_soon()
                 break
             batch = await self._load_batch(delivery, items)
         return batch
 
     async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
-        """Read until an event can be leased, the window is full, or there is nothing more to read.
+        """Read from the source until events can be leased to `consumer`, and return the leased items.
 
-        If all ready events are reserved for other consumers, reading continues.
+        Returns nothing if the delivery window is full or the source is exhausted. Reading continues while all ready
+        events are reserved for other consumers.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -285,12 +294,16 @@ class Dispatcher:
 
     def _advance(self, delivery: Delivery) -> None:
         if delivery.unreplicated:
-            self._replicate()  # events behind a parked one were parked too
+            # New events may have been parked, because an earlier event of their stream is parked.
+            self._replicate()
         if delivery.reached - delivery.checkpoint >= ADVANCE:
             self._replicate_soon()
 
     async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
-        """Rows by position, as many as fit in memory. Events that were deleted since they were offered are settled."""
+        """Load as many of the items' rows as fit in memory, keyed by position.
+
+        An event that was deleted after it entered the delivery window is settled instead.
+        """
         rows = {item.position: item.row for item in items if item.row is not None}
         missing = [item for item in items if item.row is None]
         for item in items:
@@ -300,12 +313,13 @@ class Dispatcher:
             found, through = await self._context.read_applied(
                 self._context.queries.events_at, positions, max(AHEAD_BYTES, 1024 * len(positions))
             )
-            # Rows in memory have later positions, and must not overtake the missing ones.
+            # The read was cut short. Drop the rows already in memory, so that they do not overtake earlier, unread
+            # rows.
             if through is not None:
                 rows.clear()
                 missing = [item for item in missing if item.position <= through]
             rows.update((row[POSITION], row) for row in found)
-            for item in missing:  # for parked events, only the position was known
+            for item in missing:  # Fill in the versions, which were not known for parked events.
                 item.version = rows[item.position][VERSION] if item.position in rows else item.version
             lost = [item for item in missing if item.position not in rows]
             if lost:
@@ -314,7 +328,7 @@ class Dispatcher:
         return rows
 
     async def _load_replays(self, delivery: Delivery) -> None:
-        """Load the next parked events to be delivered again, when few events are left in the window."""
+        """Load the next parked events to replay, unless many events are already waiting for delivery."""
         if delivery.waiting > REPLAY_ROWS:
             return
         delivery.replays_wanted = False
@@ -323,19 +337,20 @@ class Dispatcher:
             found = await self._context.read_applied(
                 self._context.queries.replaying, self._name, after, REPLAY_ROWS
             )
-        except BaseException:  # this includes cancellation, because the next call needs these events too
+        except BaseException:  # Even after a cancellation, the next call must still load these events.
             delivery.replays_wanted = True
             raise
         delivery.offer_parked(found)
         if len(found) == REPLAY_ROWS and not delivery.replays_wanted and delivery is self.delivery:
-            self._replayed_through = found[-1][0]  # a new replay would have to begin at the first position
+            # Continue from here next time, since no new replay was requested during the read.
+            self._replayed_through = found[-1][0]
             delivery.replays_wanted = True
 
     def _can_read(self, delivery: Delivery) -> bool:
         return delivery.capacity() > 0 and delivery.in_flight < delivery.options.max_in_flight
 
     def _can_read_more(self, delivery: Delivery) -> bool:
-        """Whether reading further may find events for a consumer that got none."""
+        """Return whether reading further from the source could find events for a waiting consumer."""
         return not delivery.blocked_by_suspect and not self._source.at_head and self._can_read(delivery)
 
     # -- waiting ---------------------------------------------------------------------------------
@@ -387,7 +402,10 @@ class Dispatcher:
 
     @property
     def reached(self) -> int:
-        """The position up to which every match is settled. While the source listens, it has seen all new matches."""
+        """The position up to which every matching event is settled.
+
+        While the source is listening, no new event has matched, so the position can advance to the store's head.
+        """
         if self._source.listening:
             self.delivery.advance(self._context.memory.state.position)
         return self.delivery.reached
@@ -404,7 +422,10 @@ class Dispatcher:
         return self.delivery.options.ack_durability == "lazy"
 
     async def ack(self, leases: Sequence[Lease]) -> int:
-        """Settle leased events. Raises the errors of Delivery.ack, and any error that prevents the decision."""
+        """Acknowledge leased events, and return the checkpoint.
+
+        Raises the errors of `Delivery.ack`, and any error from replicating the acks.
+        """
         self._require_running()
         self._expire()
         self.delivery.ack(leases, self._context.now_ms(), self._context.memory.state.position)
@@ -425,7 +446,7 @@ class Dispatcher:
         self._require_running()
         self._expire()
         self.delivery.extend(leases, self._context.now_ms(), self._context.memory.state.position)
-        self._wake()  # a consumer that was late can get events again
+        self._wake()  # a consumer with an overdue lease can now receive events again
         self._set_timer()
         return self.delivery.checkpoint
 
@@ -450,9 +471,12 @@ class Dispatcher:
         return await self._settle()
 
     async def skip_parked(self, after: int, through: int) -> int:
-        """Remove the parked events in a range of positions that are not being delivered. Returns their number."""
+        """Settle the parked events in a range of positions, and return how many.
+
+        Events that are currently being delivered are left alone.
+        """
         context, skipped = self._context, 0
-        async with self._lock:  # so that a simultaneous replay cannot lease them meanwhile
+        async with self._lock:  # The lock keeps a concurrent replay from leasing these events meanwhile.
             delivery = self.delivery
             busy = delivery.positions()
             while found := await context.read_applied(
@@ -472,7 +496,7 @@ class Dispatcher:
 
     async def _settle(self) -> int:
         delivery = self.delivery
-        self._wake()  # the window may have capacity again, or a stream may be free
+        self._wake()  # The delivery window may have room again, or a stream may have been unblocked.
         self._set_timer()
         if not delivery.unreplicated and not self._is_replicating:
             return delivery.checkpoint
@@ -501,7 +525,10 @@ class Dispatcher:
             self._lazy_timer = self._loop.call_later(delay_s, self._replicate_soon)
 
     def _replicate_soon(self) -> asyncio.Future[int]:
-        """Replicate all changes of this turn of the event loop in one command. The result is the new checkpoint."""
+        """Schedule one command that replicates all changes of this event loop iteration.
+
+        Returns a future for the new checkpoint.
+        """
         self._cancel_lazy_timer()
         if self._writer.idle:
             self._loop.call_soon(self._submit, self.delivery, self._writer)
@@ -513,7 +540,11 @@ class Dispatcher:
             self._lazy_timer = None
 
     def _submit(self, delivery: Delivery, writer: AckWriter) -> None:
-        """Submit the requested command. A reset may replace `self.delivery` and `self._writer` before it is decided."""
+        """Submit the requested `Settle` command.
+
+        `delivery` and `writer` are passed in, because a reset may replace both attributes before the command is
+        decided.
+        """
         if writer.requested is None:  # the writer was stopped
             return
 
@@ -542,7 +573,7 @@ class Dispatcher:
         self._set_timer()
 
     async def flush(self) -> None:
-        """Wait until all changes are replicated. Raises the error of the command."""
+        """Wait until all changes are replicated. If the `Settle` command fails, its error is raised."""
         if self._lazy_timer is not None or self._writer.requested is not None or self.delivery.unreplicated:
             await asyncio.shield(self._replicate_soon())
         elif self._writer.in_flight is not None:
@@ -579,9 +610,9 @@ class Dispatcher:
         self.delivery.unblock(stream_id)
 
     async def close(self) -> None:
-        """Replicate pending acks and stop. Waiting consumers get the error that the store is closed or was dropped.
+        """Replicate pending acks and stop. Waiting consumers get an error saying the store is closed or dropped.
 
-        Leases are released first, because neither the consumers nor the node have failed.
+        Leases are released first, so that an orderly shutdown does not count as a failed delivery.
         """
         if self._end_error is not None:
             return

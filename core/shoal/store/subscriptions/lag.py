@@ -1,4 +1,4 @@
-"""Counts the events that a subscription has not settled. Each position is searched once, and the counts are kept."""
+"""Counts the events that a subscription has not settled. Counts are cached, so each position is searched once."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 
 BLOCK_EVENTS: Final = 5_000
-"""The most matches in a block, and the most positions in a search step that cannot use an index."""
+"""The maximum number of matches in a `_Block`.
+
+Also limits the positions that one search step scans without an index.
+"""
 INDEXED_POSITIONS: Final = 1_000_000
 PAYLOAD_ROWS: Final = 1_000
 PAYLOAD_BYTES: Final = 1024 * 1024
 NEWEST_PAYLOADS: Final = 20
-"""How many payloads `count_newest` decodes at most, because it does not yield to other tasks."""
+"""The most payloads that `count_newest` decodes. The limit is low because that method blocks the event loop."""
 
 
 @dataclass(slots=True)
@@ -39,7 +42,7 @@ class _Block:
 
 
 class Lag:
-    """Counts the unsettled events of one generation (`life`) of a subscription."""
+    """Counts the unsettled events of a subscription. A reset starts a new `life`, which needs a new counter."""
 
     def __init__(self, context: StoreContext, selector: Selector, life: int) -> None:
         self.selector = selector
@@ -60,14 +63,17 @@ class Lag:
 
     @property
     def events(self) -> int:
-        """The number of unsettled events, including the `uncounted` positions. This is an upper bound."""
+        """An upper bound on the number of unsettled events. Every `uncounted` position is assumed to match."""
         return self.uncounted + sum(
             block.matches if block.positions is None else len(self._unsettled(block.positions))
             for block in self._blocks
         )
 
     def advance(self, reached: int, settled: Sequence[int]) -> None:
-        """Note that the events up to `reached` are settled, and also those at the ascending positions `settled`."""
+        """Note that the events up to position `reached` are settled.
+
+        `settled` lists further settled positions, in ascending order.
+        """
         self._settled = settled
         self.reached = max(self.reached, reached)
         self._searched = max(self._searched, self.reached)
@@ -88,7 +94,7 @@ class Lag:
             block.outdated = True
 
     async def count(self, steps: int, payloads: int) -> None:
-        """Search for at most `steps` steps, decoding at most `payloads` new payloads. Raises Timeout."""
+        """Continue counting, for at most `steps` search steps and `payloads` new payloads. Raises Timeout."""
         async with self._lock:
             limit = None if self.selector.residual is None else self._searched + payloads
             head = self._context.memory.state.position
@@ -105,7 +111,7 @@ class Lag:
             self.count_newest()
 
     def count_newest(self) -> None:
-        """Search the events that were appended since the last count, if that takes a single step in memory."""
+        """Count the events that were appended since the last count, if they are few and all still in memory."""
         memory = self._context.memory
         few = NEWEST_PAYLOADS if self.selector.residual else BLOCK_EVENTS
         if self._searched >= memory.base and 0 < self.uncounted <= few and not self._lock.locked():
@@ -136,7 +142,7 @@ class Lag:
             last.positions = array("q", (*last.positions, *(block.positions or ())))
 
     def _replace(self, old: _Block, new: _Block) -> None:
-        """Replace the beginning of a block by what a new search has found there."""
+        """Replace the first part of the block `old` with `new`, the result of searching that part again."""
         index = next((index for index, block in enumerate(self._blocks) if block is old), None)
         if index is None:  # the block was settled during the search
             return
@@ -153,7 +159,7 @@ class Lag:
             block.positions = None
 
     async def _search(self, low: int, high: int) -> _Block:
-        """Search from position `low`, for one step of limited size."""
+        """Run one search step from position `low`. The step is limited in size, and may stop before `high`."""
         context = self._context
         memory = context.memory
         if low > memory.base:
@@ -181,7 +187,7 @@ class Lag:
 
 
 def _step(selector: Selector, low: int, high: int) -> Bounds:
-    """The limits of one search in the database."""
+    """Return the bounds of one search step in the database."""
     if selector.residual is not None:
         return Bounds(low, high, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
     indexed = selector.stream_id is not None or selector.selection.types or selector.selection.tags

@@ -8,14 +8,14 @@ from typing import Final
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState
 
 MAX_EXTENDED: Final = 10_000
-"""How many events of one subscription are remembered. Older ones are forgotten first."""
+"""The most lease extensions that are tracked per subscription. The oldest are dropped first."""
 
 
 class Extensions:
-    """The extended events of each subscription since its creation or last reset.
+    """Tracks the events whose leases were extended since their subscription was created or last reset.
 
-    Leases exist only in the leader's memory. When the leader is lost, a consumer with a long task cannot extend its
-    lease until there is a new leader. So the new leader reserves the event for one more `ack_timeout_ms`.
+    Leases exist only in the leader's memory. When the leader fails, a consumer with a long task cannot extend its lease
+    until there is a new leader. The new leader therefore reserves the event for one more `ack_timeout_ms`.
     """
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
@@ -23,7 +23,7 @@ class Extensions:
         self._extended: dict[str, tuple[int, dict[int, int]]] = {}
 
     def changed(self, change: SubscriptionChanged) -> None:
-        """Record the extended events, and forget those on which no consumer can still be working."""
+        """Record the lease extensions in `change`, and drop the extensions that are too old to matter."""
         if change.extended:
             state, now_ms = change.state, self._now_ms()
             known = self._of(state)
@@ -38,7 +38,7 @@ class Extensions:
         self._extended.pop(name, None)
 
     def kept(self, state: SubscriptionState) -> dict[int, int]:
-        """For each event that a consumer still has, by position, the time until which a new leader reserves it."""
+        """Map the position of each recently extended event to the time until which a new leader reserves it."""
         now_ms, timeout_ms = self._now_ms(), state.options.ack_timeout_ms
         return {
             position: now_ms + timeout_ms

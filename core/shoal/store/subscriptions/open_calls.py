@@ -1,4 +1,4 @@
-"""The open calls of a subscription's consumers, and how they wait."""
+"""Tracks the pull and push calls that a subscription's consumers have in progress, and lets them wait for events."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from collections.abc import Callable
 
 
 class OpenCall:
-    """An open pull or push.
+    """A consumer's pull or push call that is in progress.
 
-    `left` is true once the consumer is gone. `timed_out` is true if the reason is that it settled nothing for too long.
+    `left` is true once the consumer has left or was removed. `timed_out` is true if the consumer was removed because it
+    settled nothing for too long.
     """
 
     __slots__ = ("consumer", "left", "timed_out", "woken")
@@ -21,7 +22,7 @@ class OpenCall:
         self.woken: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
-        """Continue the call if it is waiting."""
+        """Wake the call if it is waiting."""
         if self.woken is not None and not self.woken.done():
             self.woken.set_result(None)
 

@@ -1,7 +1,7 @@
 """Reads the events of a subscription: from the database, from the tail in memory, and as they are appended.
 
-One cursor covers all three, so that no event is missing or repeated when a subscription has caught up. Events are
-read only when they are asked for, so a slow consumer costs no memory.
+One cursor covers all three sources, so that no event is missed or repeated when a subscription catches up. Events are
+read only on demand, so a slow consumer costs no memory.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ AHEAD_BYTES = 256 * 1024
 RECEIVED_ROWS = 256
 TAIL_ROWS = 1_000
 RESIDUAL_ROWS = 1_000
-"""How many rows are read at once if an index cannot decide which of them match."""
+"""How many rows are read at once if the selector must inspect payloads to find the matches."""
 
 
 class Source:
-    """The matching events after a position, in order."""
+    """A cursor over the events that match a selector, in position order, starting after position `after`."""
 
     def __init__(self, context: StoreContext, wakeups: WakeupIndex, selector: Selector, after: int) -> None:
         self._context = context
@@ -45,12 +45,12 @@ class Source:
 
     @property
     def scanned(self) -> int:
-        """Every matching event up to this position has been returned."""
+        """The position up to which every matching event has been returned."""
         return self._ahead[0][POSITION] - 1 if self._ahead else self._reached
 
     @property
     def at_head(self) -> bool:
-        """Whether there is nothing to return now."""
+        """Whether the source has returned every matching event that the store has so far."""
         return not self._ahead and self._reached >= self._context.memory.state.position
 
     @property
@@ -59,7 +59,7 @@ class Source:
         return self._received is not None and not self._received
 
     async def next(self, count: int) -> list[Row]:
-        """The next matching rows, at most `count`, or none if all were read. Raises Timeout, ShuttingDown."""
+        """Return up to `count` further matching rows, or [] if there are none yet. Raises Timeout, ShuttingDown."""
         await self._fill(count)
         return [self._ahead.popleft() for _ in range(min(count, len(self._ahead)))]
 
@@ -68,7 +68,8 @@ class Source:
         memory = self._context.memory
         self.stop_listening()
         if self._ahead and memory.deletes != self._deletes:
-            self._reached = self.scanned  # some of the rows may be hidden now
+            # A delete may have hidden some of the buffered rows, so read them again.
+            self._reached = self.scanned
             self._ahead.clear()
         while not self._ahead and self._reached < memory.state.position:
             self._deletes = memory.deletes
@@ -109,7 +110,7 @@ class Source:
     # -- waiting for new events ------------------------------------------------------------------
 
     def listen_if_caught_up(self, wake: Callable[[], None]) -> None:
-        """Wait for new events if all earlier ones were returned. `wake` is called for the first match."""
+        """Start listening for new events, if all stored events were returned. The first match calls `wake`."""
         if self._received is not None or not self.at_head:
             return
         self._received, self._received_bytes, self._missed_after = [], 0, None
@@ -133,7 +134,7 @@ class Source:
             self._wake()
 
     def stop_listening(self) -> None:
-        """Continue by reading. New rows that were received while listening are returned first."""
+        """Switch from listening back to reading. The rows received while listening are returned first."""
         if self._received is None:
             return
         self._wakeups.leave(self._selector.routes, self)
@@ -155,7 +156,7 @@ def _ignore() -> None:
 
 
 def _matching(connection: Any, queries: Queries, selector: Selector, bounds: Bounds) -> tuple[list[Row], int]:
-    """The matching rows within bounds, and the position up to which all rows were searched."""
+    """Return the matching rows within `bounds`, and the position up to which all rows were searched."""
     if selector.stream_id is not None:
         return _matching_of_stream(queries, selector.stream_id, bounds, connection)
     rows, reached = queries.event_rows(connection, selector.selection, bounds)

@@ -75,13 +75,16 @@ MAX_LEASES = 10_000
 REASON_BYTES = 1_000
 CONSUMER_BYTES = 128
 SCAN_LIMIT = 100_000
-"""The maximum number of payloads that one call searches to count lags."""
+"""The maximum number of payloads that one call inspects while counting subscription lag."""
 COUNTING_STEPS = 200
-"""The maximum number of steps, of a few milliseconds each, that one call takes to count lags."""
+"""The maximum number of search steps that one call spends counting lag. Each step takes a few milliseconds."""
 COUNTING_SECONDS = 3
-"""How long metrics wait for lags."""
+"""How long `count_lags` may delay the collection of metrics."""
 IDLE_DISPATCHERS = 16
-"""How many idle dispatchers may exist. They are dropped each time the number of dispatchers has doubled."""
+"""The slack for idle dispatchers.
+
+Idle dispatchers are dropped when the total reaches twice the number that the previous cleanup left, plus this slack.
+"""
 _FIXED_FIELDS = ("type", "selector", "start_from")
 
 
@@ -105,11 +108,11 @@ class LocalSubscriptions(Subscriptions):
     # -- decided changes: shoal.store.state.memory.Feed ------------------------------------------------
 
     def appended(self, rows: builtins.list[Row]) -> None:
-        """Rows were appended."""
+        """Pass newly appended rows to the subscriptions that are listening for them."""
         self._wakeups.appended(rows)
 
     def deleted(self, stream_id: str) -> None:
-        """A stream was deleted."""
+        """Update the dispatchers and lag counters after a stream was deleted."""
         for dispatcher in self._dispatchers.values():
             dispatcher.unblock(stream_id)
         for lag in self._lags.values():
@@ -117,7 +120,7 @@ class LocalSubscriptions(Subscriptions):
                 lag.outdate()
 
     def changed(self, change: SubscriptionChange) -> None:
-        """A subscription was changed or deleted."""
+        """Update the local state after a subscription was changed or deleted."""
         if isinstance(change, SubscriptionDeleted):
             self._counts.pop(change.name, None)
             self._lags.pop(change.name, None)
@@ -186,7 +189,11 @@ class LocalSubscriptions(Subscriptions):
         return result.state.subscription, result.created
 
     def _as_stored(self, name: str, definition: Definition) -> Definition:
-        """The definition to store. Its numbers are rounded at feature level 1, or if the subscription dates from it."""
+        """Return the definition in the form in which it is stored.
+
+        At feature level 1, the numbers in the selector are rounded. They are also rounded to match an existing
+        subscription that was created at that level.
+        """
         rounded = round_numbers(definition)
         known = self._context.memory.subscriptions.get(name)
         if self._context.leadership.feature_level < SELECTORS_EXACT:
@@ -255,16 +262,17 @@ class LocalSubscriptions(Subscriptions):
         return state
 
     async def _await_state(self, name: str) -> SubscriptionState:
-        """Like `_state`, but first waits for committed entries if this node does not know the subscription."""
+        """Return the subscription's state. If the name is unknown, first await a read barrier to catch up."""
         if name not in self._context.memory.subscriptions:
             await self._context.read_barrier(None)
         return self._state(name)
 
     async def _require_current(self, name: str, check: Check | None) -> SubscriptionState:
-        """The current state of a subscription, after a linearizable read barrier.
+        """Await a linearizable read barrier, and return the current state of a subscription.
 
-        Commands carry its creation time, so that they cannot affect a later subscription with the same name. `check`
-        raises an error if the caller may not use the subscription. Also raises the errors of `read_barrier`.
+        Callers put the state's `created_us` into their commands, so that a command cannot affect a later subscription
+        with the same name. `check` raises an error if the caller may not use the subscription. Also raises the errors
+        of `read_barrier`.
         """
         check_subscription_name(name, self._context.limits)
         await self._context.read_barrier("linearizable")
@@ -274,7 +282,10 @@ class LocalSubscriptions(Subscriptions):
         return state
 
     def _require_same(self, name: str, created_us: int) -> SubscriptionState:
-        """Raise NotFound if the subscription was recreated, because the caller may have no access to the new one."""
+        """Return the subscription's state, or raise NotFound if the subscription was deleted and created again.
+
+        The caller may not be authorised to use the new subscription.
+        """
         state = self._state(name)
         if state.created_us != created_us:
             raise subscription_not_found(name)
@@ -370,7 +381,8 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # Nothing else runs between finding the items in the window and settling them.
+            # Loop until the last pass needs no lookups, so that no other task runs between finding the items and
+            # settling them.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             items = dispatcher.delivery.find(wanted)
@@ -380,7 +392,7 @@ class LocalSubscriptions(Subscriptions):
             for stream_id, version in unknown:
                 positions[stream_id, version] = await self._position_of(stream_id, version)
         for stream_id, version in wanted - items.keys():
-            # An event that is not in the window may be settled already. Then there is nothing to do.
+            # An event outside the delivery window is accepted only if it is already settled.
             if not dispatcher.delivery.is_settled(positions[stream_id, version]):
                 raise LeaseExpired(f"event {version} of {stream_id!r} is not delivered; nothing was settled")
         return await dispatcher.ack_items(list(items.values()))
@@ -449,7 +461,7 @@ class LocalSubscriptions(Subscriptions):
             dispatcher.leave(consumer)
 
     def lead(self, *, leading: bool) -> None:
-        """Start or stop leading. All leases end, because they are in the memory of the leader only."""
+        """Handle this node gaining or losing leadership. All leases end, because they exist only in memory."""
         for dispatcher in self._dispatchers.values():
             dispatcher.end(_not_leading(self._context))
         self._dispatchers.clear()
@@ -468,7 +480,8 @@ class LocalSubscriptions(Subscriptions):
         blocked: dict[str, int] = {}
         deletes = -1
         while state.options.ordered and deletes != self._context.memory.deletes:
-            # Repeat after a delete, because a stream whose parked events are gone would stay blocked permanently.
+            # Query again if a stream was deleted meanwhile. Its parked events are gone, so nothing would ever unblock
+            # it.
             deletes = self._context.memory.deletes
             blocked = await self._context.read_applied(self._context.queries.parked_streams, name)
             state = self._require_same(name, state.created_us)
@@ -492,17 +505,17 @@ class LocalSubscriptions(Subscriptions):
         return self._dispatchers[name]
 
     def _led_term(self) -> int:
-        """The term in which this node leads. Raises NoLeader."""
+        """Return the current term if this node is the leader. Raises NoLeader otherwise."""
         leadership = self._context.leadership
         if not leadership.serves:
             raise _not_leading(self._context)
         return leadership.term
 
     def _drop_idle(self) -> None:
-        """Drop dispatchers without consumers whose changes are all stored."""
+        """Drop the dispatchers that have no consumers and no unstored changes."""
         for name in [name for name, dispatcher in self._dispatchers.items() if dispatcher.idle]:
             self._counts[name] = self._delivered(name)
-            self._lag(self._state(name))  # preserves the dispatcher's progress
+            self._lag(self._state(name))  # copies the dispatcher's progress to the lag counter
             self._dispatchers.pop(name).end()
         self._drop_at = 2 * len(self._dispatchers) + IDLE_DISPATCHERS
 
@@ -612,7 +625,10 @@ class LocalSubscriptions(Subscriptions):
         return found
 
     async def count_lags(self) -> None:
-        """Bring the lags in `metrics` up to date. If the store cannot be read, the lags include uncounted events."""
+        """Update the lag counts that `metrics` reports.
+
+        If the store cannot be read, each lag stays an upper bound that includes the positions not yet searched.
+        """
         with suppress(TimeoutError, ShoalError):  # metrics are needed most when reads fail
             subscriptions = self._context.memory.subscriptions
             async with asyncio.timeout(COUNTING_SECONDS):
@@ -621,7 +637,7 @@ class LocalSubscriptions(Subscriptions):
                         await self._count(subscriptions[name], len(subscriptions))
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
-        """Continue counting the lag. The work limits are divided among the `sharing` subscriptions of this call."""
+        """Continue counting a subscription's lag, with 1/`sharing` of the work that one call may do."""
         await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:
@@ -642,7 +658,7 @@ class LocalSubscriptions(Subscriptions):
         return delivered, redeliveries
 
     def metrics(self) -> Iterator[tuple[str, float]]:
-        """Numbers for shoal.observe.metrics, named `metric:store:subscription`."""
+        """Yield (name, value) pairs for shoal.observe.metrics. Each name has the form `metric:store:subscription`."""
         parked = self._context.parked()
         for name, state in self._context.memory.subscriptions.items():
             dispatcher = self._dispatchers.get(name)
@@ -660,14 +676,14 @@ class LocalSubscriptions(Subscriptions):
             yield f"subscription_redeliveries_total:{label}", redeliveries
 
     async def close(self) -> None:
-        """Replicate pending acks. Waiting consumers get the error that the store is closed or was dropped."""
+        """Replicate pending acks and stop. Waiting consumers get an error saying the store is closed or dropped."""
         self._closed = True
         dispatchers = list(self._dispatchers.values())
         for outcome in await asyncio.gather(
             *(dispatcher.close() for dispatcher in dispatchers), return_exceptions=True
         ):
             if isinstance(outcome, BaseException) and not isinstance(outcome, ShoalError):
-                # A ShoalError only means that acks were not stored, and their events are delivered again.
+                # A ShoalError is ignored, because it only means that some unstored acks will lead to redelivery.
                 raise outcome
         self._dispatchers.clear()
 
@@ -684,7 +700,10 @@ def _check_count(values: Any, pointer: str) -> None:
 
 
 def _span(position: int | None) -> tuple[int, int]:
-    """The range (after, through) that covers one position, or all positions for None. Raises InvalidRequest."""
+    """Return the range (after, through) that covers only `position`, or all positions if `position` is None.
+
+    Raises InvalidRequest.
+    """
     if position is None:
         return 0, MAX_VERSION
     check_range("position", position, 1, MAX_VERSION)
