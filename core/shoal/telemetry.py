@@ -187,14 +187,14 @@ def emit(event: EventName, measurements: Values, metadata: Values) -> None:
 
 def _report(handler_id: str, event: EventName, error: BaseException) -> None:
     if not _detach(handler_id):
-        return  # the handler failed on another thread at the same time, and is reported there
+        return  # another thread has already detached and reported this handler
     name = ".".join(event)
     _log.error("telemetry handler %r failed at %s and is detached", handler_id, name, exc_info=error)
     emit(HANDLER_FAILED, {"count": 1}, {"handler_id": handler_id, "event": name, "reason": repr(error)})
 
 
 def system_time() -> int:
-    """Milliseconds since 1970, for the measurement of that name."""
+    """Return the milliseconds since 1970, for use as the `system_time` measurement."""
     return time.time_ns() // 1_000_000
 
 
@@ -204,10 +204,10 @@ def enabled_any(events: frozenset[EventName]) -> bool:
 
 
 class Span:
-    """Emits `start` when the block begins, and `stop` with the duration when it ends, or `error` if it fails.
+    """A context manager that emits `start` on entry, and `stop` or `error` with the duration on exit.
 
-    `metadata` is part of all three events, and `starting` only of the first. The block can add to `measurements` and
-    `result`, which become measurements and metadata of `stop`. If `error` is None, nothing is emitted for a failure.
+    `metadata` is included in all three events, and `starting` only in `start`. The block can add measurements for
+    `stop` to `measurements`, and metadata for `stop` to `result`. If `error` is None, a failure emits nothing.
     """
 
     def __init__(
@@ -250,7 +250,7 @@ def span(
 
 
 def attach_default_handler(logger: logging.Logger | None = None) -> None:
-    """Log all events whose level is enabled in `logger` now. Raises AlreadyExists."""
+    """Attach a handler that logs the events whose level `logger` currently enables. Raises AlreadyExists."""
     target = _log if logger is None else logger
     wanted = [name for name, declared in EVENTS.items() if target.isEnabledFor(declared.level)]
     attach(DEFAULT_HANDLER, wanted, _log_event, target)

@@ -28,11 +28,15 @@ Direction = Literal["forward", "backward"]
 Moment = int | str | datetime
 """Microseconds since 1970, RFC 3339 with a time zone, or an aware datetime."""
 Consistency = Literal["local", "leader", "linearizable"]
-"""How recent a read must be: as recent as this node's data, as the leader's, or as confirmed by a quorum."""
+"""How current a read must be.
+
+"local" reads this node's data as it is. "leader" is as current as the leader's data. "linearizable" is also confirmed
+by a quorum.
+"""
 
 
 class DefaultCount(int):
-    """Marks the `count` of a read as the default, so that the read warns if it leaves events out."""
+    """The type of a read's default `count`. A read that this default cuts short issues a warning."""
 
     __slots__ = ()
 
@@ -80,7 +84,7 @@ NewEventLike = NewEvent | Mapping[str, Any]
 
 
 class _Clocked(msgspec.Struct, kw_only=True):
-    """Keyword-only fields, which leave the positional arguments of `Event` and its subclasses unchanged."""
+    """A base class for the keyword-only fields of `Event`, which must not shift its positional arguments."""
 
     clock_raw: int | None = None
 
@@ -228,7 +232,7 @@ class Appended(int):
 
 
 class AppendedMany(msgspec.Struct, frozen=True):
-    """The result of `append_many`. `results` has one item for each write, and `position` is the last event's."""
+    """The result of `append_many`: one item in `results` per write, and the `position` of the last event."""
 
     position: int
     results: list[Appended]
@@ -236,7 +240,7 @@ class AppendedMany(msgspec.Struct, frozen=True):
 
     @property
     def skipped(self) -> int:
-        """The number of known events that `skip_known` left out, in all streams."""
+        """The number of already stored events that `skip_known` left out, summed over all streams."""
         return sum(result.skipped for result in self.results)
 
 
@@ -291,9 +295,11 @@ class EventFilter(msgspec.Struct, frozen=True):
 
 
 class StreamPage(msgspec.Struct, frozen=True):
-    """A page of one stream. `version` is the stream's version, and `next` the next page's `start` (None at the end).
+    """A page of one stream's events.
 
-    If events were removed from the beginning of the stream, `begins_at` is the version of the first remaining event.
+    `version` is the stream's current version. Pass `next` as `start` to read the next page; it is None on the last
+    page. If events were removed from the beginning of the stream, `begins_at` is the version of the first remaining
+    event.
     """
 
     stream_id: str
@@ -304,9 +310,10 @@ class StreamPage(msgspec.Struct, frozen=True):
 
 
 class EventsPage(msgspec.Struct, frozen=True):
-    """A page of events from all streams. `head` is the store's last position, and `next` the next page's `after`.
+    """A page of events from all streams.
 
-    A page may have fewer events than requested, or none, even if more follow. Continue until `next` equals `head`.
+    `head` is the store's last position. Pass `next` as `after` to read the next page. A page may have fewer events than
+    requested, or none, even if more follow. Continue until `next` equals `head`.
     """
 
     events: list[Event]
@@ -380,9 +387,9 @@ class Scavenged(msgspec.Struct, frozen=True):
 class ScavengedStreams(msgspec.Struct, frozen=True):
     """Reports what was removed from the streams that match a pattern, or what a `dry_run` would remove.
 
-    `streams` lists the streams that lost events or whose events a subscription holds. The streams in `uncovered` were
-    left unchanged, because no snapshot covers the events to remove. `next` is the stream to continue with, or None at
-    the end.
+    `streams` lists each stream from which events were removed, or in which a subscription prevented removal. The
+    streams in `uncovered` were left unchanged, because no snapshot covers the events to remove. `next` is the stream to
+    continue with, or None at the end.
     """
 
     streams: list[Scavenged]
@@ -423,7 +430,7 @@ class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, k
 
 
 class CaughtUp(msgspec.Struct, frozen=True):
-    """Yielded once by a tail, when it has yielded all stored events. `position` is the head."""
+    """A marker that a tail yields once, after all previously stored events. `position` is the store's head."""
 
     position: int
 
@@ -511,7 +518,7 @@ class Delivered(Event):
 
 
 class ParkedEvent(Event):
-    """An event that a subscription has parked, with the `reason`. While it is redelivered, `replaying` is true."""
+    """An event that a subscription has set aside as a dead letter. `replaying` is true during its redelivery."""
 
     reason: str = ""
     attempts: int = 0

@@ -56,7 +56,7 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def parse_interval(text: str) -> float:
-    """The value of the option --interval."""
+    """Parse the value of --interval, in seconds."""
     value = float(text)
     if not 0.1 <= value <= 86_400:
         raise argparse.ArgumentTypeError(f"{text} is not between 0.1 and 86400 seconds")
@@ -112,7 +112,10 @@ async def _stop_when(stop: asyncio.Event, monitor: Monitor) -> None:
 
 
 async def run_with(main: Coroutine[Any, Any, None], beside: Coroutine[Any, Any, None]) -> None:
-    """Run `main` to completion. The `beside` task may finish earlier, ends with `main`, and ends both if it fails."""
+    """Run `main` to completion while `beside` runs concurrently.
+
+    `beside` is cancelled when `main` ends. If `beside` fails first, `main` is cancelled and the error is raised.
+    """
     tasks = asyncio.create_task(main), asyncio.create_task(beside)
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -126,7 +129,7 @@ async def run_with(main: Coroutine[Any, Any, None], beside: Coroutine[Any, Any, 
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run until SIGTERM or Ctrl-C; the result is the exit code."""
+    """Run until SIGTERM or Ctrl-C, and return the exit code."""
     if argv is None:
         open_standard_files()
         prepare_signals()

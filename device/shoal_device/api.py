@@ -36,7 +36,7 @@ from shoal_device.uploads import Uploads
 
 _LIMITS: Final = Limits(body_bytes=CHUNK_BYTES)
 _APP_STOP_S: Final = 20
-"""This is longer than init waits before it kills a program."""
+"""How long to wait for the user's program to stop. This exceeds the time after which init kills it."""
 
 
 class Request(NamedTuple):
@@ -52,7 +52,7 @@ Handler = Callable[[Request], Awaitable[msgspec.Struct | None]]
 
 
 async def system_status(paths: BoardPaths) -> SystemStatus:
-    """The status that init published last. Raises Unavailable."""
+    """Return the most recent status that init has published. Raises Unavailable."""
     try:
         return msgspec.json.decode(await asyncio.to_thread(paths.status.read_bytes), type=SystemStatus)
     except (OSError, msgspec.DecodeError) as error:
@@ -62,7 +62,7 @@ async def system_status(paths: BoardPaths) -> SystemStatus:
 
 
 class DeviceApi:
-    """A handler for each route."""
+    """Implements the agent's HTTP API, with one handler for each route."""
 
     def __init__(self, paths: BoardPaths, updates: UpdateService) -> None:
         self._paths = paths
@@ -189,7 +189,10 @@ class DeviceApi:
 
     @asynccontextmanager
     async def _replacing_app(self) -> AsyncIterator[None]:
-        """After the block, wait until the old program has ended, because it may need its files until then."""
+        """Guard a change of the user's program. Old versions are deleted only after the old process has exited.
+
+        That process may need its files until then. The wait is limited to `_APP_STOP_S`.
+        """
         if self._app_lock.locked():
             raise TooBusy("another request is changing the board's program")
         async with self._app_lock:
@@ -207,7 +210,10 @@ class DeviceApi:
 
 
 def _require_same_boot(request: Request, system: SystemStatus) -> None:
-    """A late or repeated request would otherwise end the trial that the first one began."""
+    """Raise InvalidRequest if the request names an earlier boot.
+
+    Otherwise a late duplicate of a restart request would abort the firmware trial that the original request started.
+    """
     if request.query.boot_id not in {None, system.boot_id}:
         raise InvalidRequest("the board has restarted meanwhile: see `shoal ota status`", pointer="boot_id")
 

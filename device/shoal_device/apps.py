@@ -1,6 +1,6 @@
-"""Installs the user's program. After a power cut the board has the old version or the new one, complete.
+"""Installs the user's program atomically: a power cut leaves either the old version or the new one.
 
-All functions block and raise OSError. The caller makes one change at a time.
+All functions block and raise OSError. The caller must not make concurrent changes.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _BLOCK_BYTES: Final = 4096
 
 
 def installed(paths: BoardPaths) -> str | None:
-    """The SHA-256 of the current program's archive."""
+    """Return the SHA-256 of the installed program's archive, or None if no program is installed."""
     try:
         return paths.current_app.readlink().name.partition("-")[0]
     except FileNotFoundError:
@@ -105,7 +105,10 @@ def _unpack(file: Path, directory: Path) -> None:
 
 
 def _checked_size(entries: list[ZipInfo]) -> int:
-    """Check all entries, and return the space that they need. Links are refused, so no path can escape."""
+    """Validate the archive's entries, and return the disk space that they need.
+
+    Links are refused, so that no path can lead out of the target directory.
+    """
     from zipfile import ZIP_DEFLATED, ZIP_STORED
 
     size = 0

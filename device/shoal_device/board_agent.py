@@ -31,7 +31,7 @@ from shoal_device.updates.service import UpdateService
 
 
 class BoardAgent:
-    """The agent's jobs."""
+    """Runs the agent's API server and its periodic jobs."""
 
     def __init__(self, paths: BoardPaths, settings: Settings, updates: UpdateService) -> None:
         self._paths = paths
@@ -99,7 +99,7 @@ class BoardAgent:
 
 
 def _bind(path: Path) -> socket.socket:
-    """A socket that only the store's user may use. Its permissions are set before it starts to listen."""
+    """Bind a Unix socket that only the store's user may use. The permissions are set before it listens."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))

@@ -1,4 +1,4 @@
-"""Reads a service's log from a client's cursor, while init writes and rotates it."""
+"""Reads a service's log from a cursor position, while init may be writing and rotating the log."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ from shoal_device.paths import BoardPaths
 
 
 def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
-    """The output after `cursor`, which names an inode and an offset because rotation changes neither. Blocks."""
+    """Return the service's log output after `cursor`. Blocks.
+
+    A cursor consists of an inode number and an offset, because log rotation changes neither.
+    """
     files: dict[str, bytes] = {}
-    # The current file is read first: if it is rotated meanwhile, it is seen twice instead of never.
+    # Read the current file first. If it is rotated between the two reads, it is read twice rather than missed.
     for path in reversed(paths.logs(service)):
         with suppress(FileNotFoundError), path.open("rb") as file:
             files[str(os.fstat(file.fileno()).st_ino)] = file.read()
@@ -24,6 +27,6 @@ def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
         if number == inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
             content, skipped = data[int(offset) :], False
         end = number, len(data)
-    # This leaves an incomplete character for the next request.
+    # An incomplete UTF-8 sequence at the end is not consumed, so the next request returns it.
     text, used = codecs.utf_8_decode(content, "replace")
     return LogText(text, None if end is None else f"{end[0]}:{max(0, end[1] - len(content) + used)}", skipped)

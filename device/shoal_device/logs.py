@@ -1,4 +1,7 @@
-"""The output of a board's services. Each has two files in memory; when the second is full, it replaces the first."""
+"""The logs of a board's services, kept on a RAM disk.
+
+Each service has a current and a previous file. When the current file is full, it replaces the previous one.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +14,7 @@ LOG_BYTES: Final = 128 * 1024
 
 
 def append_log(paths: BoardPaths, service: str, output: bytes) -> None:
-    """Add to a service's log. Output for which there is no memory is dropped: logging must not stop the board."""
+    """Append to a service's log. If the RAM disk is full, the output is dropped so that the board keeps running."""
     previous, current = paths.logs(service)
     with suppress(OSError):
         current.parent.mkdir(mode=0o700, exist_ok=True)

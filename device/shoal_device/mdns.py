@@ -1,6 +1,7 @@
 """Responds to multicast DNS queries (RFC 6762) for the IPv4 addresses of NAME.local.
 
-The zeroconf package would keep a cache of the whole network's services in memory, for the sake of one name.
+The zeroconf package is not used because it caches all of the network's services in memory, and only one name is needed
+here.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ def encode_name(node: str) -> bytes:
 
 
 def question_about(name: bytes, packet: bytes) -> bytes | None:
-    """The packet's question for an address of `name`; None if it has none, or is malformed."""
+    """Return the question in `packet` that asks for an address of `name`.
+
+    Returns None if there is no such question or the packet is malformed.
+    """
     with suppress(struct.error, IndexError, ValueError):
         _, flags, questions, *_ = _HEADER.unpack_from(packet)
         if flags & 0xF80F:  # a response, or not a standard query
@@ -49,7 +53,7 @@ def question_about(name: bytes, packet: bytes) -> bytes | None:
 
 
 def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
-    """The name at `offset` without compression, and the offset after it."""
+    """Decompress the DNS name at `offset`. Returns the name and the offset just after it."""
     name, end = b"", 0
     for _ in range(_MAX_LABELS):
         length = packet[offset]
@@ -65,11 +69,11 @@ def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
 
 
 def response(name: bytes, addresses: Sequence[str], query_id: int = 0, question: bytes = b"") -> bytes:
-    """A response with the addresses, and an NSEC record so that clients do not wait for IPv6.
+    """Build a DNS response with `addresses`, and an NSEC record that tells clients not to wait for IPv6.
 
-    A unicast resolver needs its `question` echoed.
+    Pass `question` when responding to a unicast resolver, which expects its question to be echoed.
     """
-    record_class, ttl_s = (1, 10) if question else (0x8001, 120)  # the high bit replaces cached addresses
+    record_class, ttl_s = (1, 10) if question else (0x8001, 120)  # 0x8000 is the cache-flush bit
     records = [*((_A, socket.inet_aton(address)) for address in addresses), (_NSEC, name + b"\0\x01\x40")]
     body = b"".join(
         name + struct.pack("!HHIH", kind, record_class, ttl_s, len(data)) + data for kind, data in records
@@ -78,7 +82,7 @@ def response(name: bytes, addresses: Sequence[str], query_id: int = 0, question:
 
 
 class Interface(NamedTuple):
-    """A network interface. An adapter that is plugged in again has a new `number`."""
+    """A network interface. `number` is the kernel's index, which changes when an adapter is plugged in again."""
 
     name: str
     number: int
@@ -127,7 +131,7 @@ def _join(interface: Interface) -> socket.socket:
         joined.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.name.encode())
         joined.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 255)
         joined.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
-        joined.bind(GROUP)  # routers do not forward this group, so only neighbours can ask
+        joined.bind(GROUP)  # routers do not forward this group, so queries come only from the local link
     except OSError:
         joined.close()
         raise
@@ -164,6 +168,6 @@ class _Protocol(asyncio.DatagramProtocol):
 
     def _announce(self) -> None:
         now_s = asyncio.get_running_loop().time()
-        if now_s - self._announced_s >= 1:  # the standard's rate limit
+        if now_s - self._announced_s >= 1:  # RFC 6762 allows one multicast per second
             self._announced_s = now_s
             self._transport.sendto(response(self._name, self._addresses), GROUP)

@@ -1,8 +1,8 @@
 """Reduces readings to one summary per minute. This module does no I/O.
 
-A summary has flat fields: a gauge's last value under its own name, a counter's increase, and for both the
-minimum, maximum and sum of the minute. Increases and sums are tagged `$sum`, so folding the summaries gives
-the same totals as folding their readings.
+A summary has flat fields. For a gauge, it has the minute's last value (under the gauge's name), minimum, maximum and
+sum. For a counter, it has the total increase (under the counter's name), and the smallest, largest and last increase.
+Totals and sums are tagged `$sum`, so folding the summaries gives the same totals as folding their readings.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ from shoal_device.readings import COUNTERS, GAUGES, LAST_VALUES, MEASURED
 SUMMARISED: Final = "board_minute_summarised"
 MINUTE_US: Final = 60_000_000
 MAX_READINGS: Final = 600
-"""The readings per minute at the shortest interval. This limit also holds if the clock stands still."""
+"""The most readings in one summary: a minute's worth at the shortest interval.
+
+The limit ends a summary even if the clock stands still.
+"""
 
 Reading = Mapping[str, Any]
 
@@ -37,7 +40,7 @@ class Minutes:
         self._occurred_us: int | None = None
 
     def add(self, event: Event) -> NewEvent | None:
-        """Process the stream's next event. Returns the summary of the minute that it completes, if any."""
+        """Process the stream's next event. If it starts a new minute, return the previous minute's summary."""
         if event.event_type != MEASURED or not isinstance(event.data, dict):
             return None
         measured_us = event.data.get("measured_epoch_us")
@@ -54,9 +57,9 @@ class Minutes:
         return completed
 
     def _summary(self) -> NewEvent:
-        """Build the summary, with the last reading's own time if it has one.
+        """Build the summary event. Its `occurred_at` is that of the last reading, if that reading has one.
 
-        Without that time, time corrections apply to the summary as they do to the readings.
+        A summary without `occurred_at` is subject to later time corrections, just like its readings.
         """
         data = {
             "minute_epoch_us": self._minute * MINUTE_US,
@@ -66,7 +69,10 @@ class Minutes:
         return NewEvent(SUMMARISED, data, event_id=self._event_id(), occurred_at=self._occurred_us)
 
     def _event_id(self) -> str:
-        """A UUIDv7 of the minute, whose random part follows from the stream and the first reading's version."""
+        """Return a deterministic UUIDv7 for the summary.
+
+        The timestamp is the minute. The random bits are a hash of the stream id and the first reading's version.
+        """
         digest = blake2b(f"{self._first} {self._stream_id}".encode(), digest_size=10).digest()
         milliseconds = self._minute * MINUTE_US // 1000 % 2**48
         number = milliseconds << 80 | int.from_bytes(digest)

@@ -32,13 +32,16 @@ from shoal_device.outbox import Outbox
 from shoal_device.readings import MEASURED, STARTED, Board, measured
 
 FATAL_ERRORS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned, EventIdReused)
-"""Errors that retrying the batch cannot fix. The agent exits and leaves the decision to supervisor and operator."""
+"""Errors that a retry cannot fix. The agent exits, and its supervisor or an operator decides what to do."""
 
 BACKOFF_FIRST_S = 0.25
 BACKOFF_MAX_S = 10.0
 FINAL_FLUSH_S = 2.0
 RETRY_OCCURRED_AT_MS = 3_600_000
-"""A store refuses `occurred_at` until its upgrade is confirmed, so the field is tried again after this time."""
+"""How long to omit `occurred_at` after the store has refused it.
+
+A store refuses the field until its upgrade to a newer feature level is confirmed.
+"""
 FIRST_READING_MS = 100
 """The delay before the first reading. It is shorter than an interval, but long enough to measure CPU usage."""
 
@@ -52,7 +55,7 @@ class Sink(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The agent's settings: what it does, and how often."""
+    """The agent's settings: the node's name, the sampling interval, and the sizes of the queue and of a batch."""
 
     node: str
     interval_s: float = 1.0
@@ -171,7 +174,10 @@ class Monitor:
             due_ms += interval_ms * max(1, -(-(now_ms - due_ms) // interval_ms))
 
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:
-        """Queue an event. `occurred_at` is set only from a synchronised clock, because it is never corrected."""
+        """Queue an event, with `occurred_at` only if the clock is synchronised.
+
+        The store never corrects an explicit `occurred_at`, so a wrong value would be permanent.
+        """
         occurred_at = wall.epoch_us if wall.quality == "ntp" else None
         self._outbox.put(
             NewEvent(event_type, data, event_id=self._dependencies.new_id(), occurred_at=occurred_at)
@@ -208,7 +214,7 @@ class Monitor:
         self._failures = 0
 
     async def _wait_after(self, error: ShoalError) -> None:
-        """Exponential backoff, with jitter so that the agents of a site do not all retry at once."""
+        """Sleep with exponential backoff. Jitter keeps the agents of a site from all retrying at once."""
         if not self._failures:
             self._dependencies.report(f"the store does not accept readings, keeping them in memory: {error}")
         self._failures += 1

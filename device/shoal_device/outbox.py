@@ -17,7 +17,8 @@ from shoal.types import NewEvent
 class Outbox:
     """A queue of events. When it exceeds `capacity`, the oldest event that was never sent is dropped.
 
-    The event after such a gap says how many are missing: `measurements_dropped`, tagged `$sum`.
+    The first event after such a gap carries the number of dropped events in its field `measurements_dropped`, tagged
+    `$sum`.
     """
 
     def __init__(self, capacity: int, batch_events: int) -> None:
@@ -48,7 +49,7 @@ class Outbox:
         return self._batch
 
     def mark_stored(self) -> None:
-        """Remove the current batch, because the store has it."""
+        """Remove the current batch from the queue. Call this once the store has acknowledged the batch."""
         self._batch = ()
 
     def _take(self) -> NewEvent:

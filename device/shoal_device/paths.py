@@ -38,8 +38,11 @@ class BoardPaths:
         self.notify_socket = self.run / "notify"
         self.agent_socket = self.run / "agent"
         self.reboot_request = self.run / "reboot"
-        """When this file appears, the board restarts. Its content is the argument for the board's firmware."""
+        """Creating this file makes init reboot the board.
+
+        The content is passed to the firmware as the reboot argument.
+        """
 
     def logs(self, service: str) -> tuple[Path, Path]:
-        """The previous and the current log file of a service. They are in memory, to spare the card."""
+        """Return a service's previous and current log file. Both are on a RAM disk, to reduce SD card wear."""
         return self.run / f"log/{service}.1", self.run / f"log/{service}"

@@ -1,7 +1,7 @@
 """Reads the board's state with psutil, and builds an event from two consecutive readings.
 
-The event's fields are flat and tagged for `shoal aggregate`. Gauges overwrite earlier values and counters are
-differences tagged `$sum`, so folding a board's stream gives its current state and its totals.
+The event's fields are flat, so that `shoal aggregate` can fold them. A gauge overwrites its earlier value. A counter is
+stored as a difference and tagged `$sum`. Folding a board's stream therefore gives its current state and its totals.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _READ_ONLY = frozenset({"squashfs", "erofs", "cramfs", "iso9660"})
 
 @dataclass(frozen=True, slots=True)
 class Space:
-    """A file system's size and what is used of it."""
+    """The total, used and available space of a file system."""
 
     total_bytes: int
     used_bytes: int
@@ -74,7 +74,7 @@ class Board(Protocol):
 
 
 def measured(now: Reading, before: Reading, epoch_us: int) -> dict[str, Any]:
-    """Data of a `board_measured` event: gauges of `now`, counters as the growth since `before`."""
+    """Build the data of a `board_measured` event: the gauges of `now`, and counter increases since `before`."""
     return {
         "measured_epoch_us": epoch_us,
         "measurements": {"$sum": 1},
@@ -150,7 +150,7 @@ class PsutilBoard:
         )
 
     def describe(self) -> dict[str, Any]:
-        """Host name, system and size of this machine."""
+        """Return this machine's host name, operating system, CPU count, memory size and boot time."""
         return {
             "hostname": socket.gethostname(),
             "system": platform.system(),
@@ -182,7 +182,7 @@ class PsutilBoard:
         return list(by_device.values())
 
     def _temperatures(self) -> dict[str, float]:
-        """The highest temperature of each chip. It is empty without sensors, as in a virtual machine."""
+        """Map each sensor chip to its highest temperature. A machine without sensors gives an empty dict."""
         sensors = getattr(self._psutil, "sensors_temperatures", None)
         chips = sensors() if sensors is not None else {}
         return {chip: max(entry.current for entry in entries) for chip, entries in chips.items() if entries}

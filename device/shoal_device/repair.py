@@ -1,4 +1,4 @@
-"""Serves the agent's API on the network while the store cannot forward requests."""
+"""The repair port, which serves the agent's API directly while the store cannot forward requests to it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ GRACE_S: Final = 60
 
 
 def public_reason(status: SystemStatus) -> str:
-    """Why the board needs repair. Anybody may read this, so it quotes nothing from logs or settings."""
+    """Return why the board needs repair. Anyone may read the text, so it quotes no logs or settings."""
     if status.data != "ok":
         why = f"its data partition is {'missing or damaged' if status.data == 'missing' else status.data}"
     elif "store" not in status.services:
@@ -73,7 +73,7 @@ class RepairPort:
         try:
             tls = await asyncio.to_thread(self._certificate, settings)
         except ConfigError as error:
-            # A board that was set up for HTTPS must not invite people to send tokens in the clear.
+            # The board is set up for HTTPS, so accept no tokens over plain HTTP.
             handler = self._refuse
             self._report(f"the repair port accepts no tokens: {error}")
         address = join_address(split_address(settings.listen)[0], REPAIR_PORT)
@@ -87,7 +87,10 @@ class RepairPort:
         self._report(f"{self._reason} The agent listens at {'http' if tls is None else 'https'}://{address}")
 
     def _store_settings(self) -> config.Config:
-        """The store's configuration. If it is unusable, listen on all addresses with any certificate on the board."""
+        """Load the store's configuration, or return a fallback if it is unusable.
+
+        The fallback listens on all addresses, and uses a certificate from the board's key directory if there is one.
+        """
         try:
             return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
         except (FileNotFoundError, ConfigError) as error:
@@ -114,7 +117,7 @@ class RepairPort:
             access.check_unlimited("this")
         except Forbidden as error:
             return problems.respond(error)
-        except (Unauthorized, ConfigError):  # the authenticator logs a damaged token file
+        except (Unauthorized, ConfigError):  # ConfigError: a damaged token file, which is already logged
             return await self._refuse(request)
         return await self._api(request)
 

@@ -1,4 +1,7 @@
-"""The default retention that keeps the agent from filling the card. It is set once; users may change or remove it."""
+"""The default retention policy, which keeps the agent's readings from filling the SD card.
+
+The policy is set only once, so users may change or remove it.
+"""
 
 from __future__ import annotations
 
@@ -13,18 +16,22 @@ from shoal.types import ANY_VERSION, NewEvent
 KEPT_BYTES: Final = 1_000_000_000
 """The limit per stream: two weeks of readings at one per second, or more than a year of summaries."""
 LARGE_EVENT_BYTES: Final = 2_000
-"""A stream that would exceed the limit at this event size could lose events at once, so the operator must decide."""
+"""A generous event size, used to estimate the size of an existing stream.
+
+If the estimate exceeds the limit, the default policy could remove events at once, so it is left to the operator.
+"""
 POLLS_AFTER_REFUSAL: Final = 60
 
 RETENTION_SET: Final = "board_retention_set"
 MARK: Final = "default_retention_bytes"
-"""The field of the readings' aggregate that permanently records that the default has been set."""
+"""The field in the readings stream's aggregate that records that the default policy has been set."""
 
 
 class DefaultRetention:
-    """Sets a policy for each of `stream_ids`, unless that was done before or a user has already decided.
+    """Sets the default retention policy, once, for each of `stream_ids` that no user's policy covers.
 
-    A marker event records this in the first stream, whose aggregate survives the removal of its events.
+    A marker event in the first stream records that this was done. The marker stays in the stream's aggregate even after
+    the event itself is removed.
     """
 
     def __init__(
@@ -42,7 +49,11 @@ class DefaultRetention:
         self._polls_to_wait = 0
 
     async def ensure(self) -> None:
-        """Set the default if necessary. A refusal is reported once, and the attempt is repeated many calls later."""
+        """Set the default policy if necessary.
+
+        If the store refuses, the refusal is reported once, and the next attempt is made `POLLS_AFTER_REFUSAL` calls
+        later.
+        """
         self._polls_to_wait -= 1
         if self._done or self._polls_to_wait > 0:
             return
@@ -58,7 +69,7 @@ class DefaultRetention:
         try:
             if MARK in (await self._store.aggregate(readings)).state:
                 return True
-        except BeginningRemoved:  # a user removed them, since the default keeps them for weeks
+        except BeginningRemoved:  # a user removed old readings, so leave retention to that user
             return True
         patterns = [compile_wildcard(policy.pattern) for policy in await self._store.retention.list()]
         free = [each for each in self._stream_ids if not any(matches(each) for matches in patterns)]

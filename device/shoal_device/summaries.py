@@ -1,7 +1,7 @@
 """Writes each minute's summary to `board-<node>-minutes`, and saves snapshots so that old readings can be removed.
 
-It works from the stored readings instead of the agent's memory. After a restart or an outage, each minute is
-therefore still summarised once, with every reading that was stored.
+Summaries are computed from the readings in the store, not from the agent's memory. Even after a restart or an outage,
+each minute is therefore summarised exactly once, from all its stored readings.
 """
 
 from __future__ import annotations
@@ -43,7 +43,10 @@ def minutes_stream(stream_id: str) -> str:
 
 
 class PeriodicSnapshots:
-    """Saves a snapshot of a stream every `every` events. Folding starts there, and earlier events can be removed."""
+    """Saves a snapshot of a stream at intervals of `every` events.
+
+    Aggregation starts at the latest snapshot, so the events before it can be removed.
+    """
 
     def __init__(self, store: Store, stream_id: str, every: int) -> None:
         self._store = store
@@ -52,10 +55,10 @@ class PeriodicSnapshots:
         self._last: int | None = None
 
     async def advance(self, version: int) -> None:
-        """Save the snapshots due up to `version`, each computed from the previous one to keep folds short.
+        """Save the snapshots that are due up to `version`. Each is computed from the previous snapshot.
 
-        No snapshot can be saved if events were removed that no snapshot covers. Folding such a stream raises
-        BeginningRemoved.
+        If events were removed without a snapshot that covers them, folding raises BeginningRemoved. The due snapshots
+        are then skipped.
         """
         if self._last is None:
             self._last = await self._find()
@@ -70,7 +73,7 @@ class PeriodicSnapshots:
             self._last = at
 
     async def _find(self) -> int:
-        """The version of the latest snapshot, or else the version before the first event."""
+        """Return the version of the latest snapshot or, if there is none, the first event's version minus 1."""
         try:
             return (await self._store.snapshots.load(self._stream_id)).version
         except NotFound:
@@ -126,9 +129,9 @@ class Summaries:
             await self._sleep(PAUSE_S if more else POLL_S)
 
     async def poll(self) -> bool:
-        """Summarise the next page of readings. Returns true if more follow, or if the stream does not exist yet.
+        """Summarise the next page of readings. Returns True if more follow, or if the stream does not exist yet.
 
-        Retention begins only when all readings are summarised.
+        The default retention policy is set only once all readings are summarised.
         """
         if self._next is None:
             self._next = await self._resume()
@@ -158,9 +161,9 @@ class Summaries:
         return next((version + 1 for version in covered if version is not None), 0)
 
     async def _append(self, summaries: Sequence[NewEvent]) -> int | None:
-        """Append and return the stream's new version.
+        """Append the summaries, and return the stream's new version.
 
-        Returns None if all these events were deleted before and stay deleted.
+        A summary that was stored earlier and then deleted is skipped. Returns None if all were skipped.
         """
         try:
             return await self._store.streams.append(self._minutes_id, ANY_VERSION, summaries)

@@ -15,20 +15,20 @@ from shoal.firmware.device import RANGE_PATTERN, SHA256_PATTERN, Upload
 from shoal.system.durable import move_durably, sync_directory
 
 RESERVE_BYTES: Final = 32 * 2**20
-"""The free space that uploads and programs leave for events."""
+"""The disk space that uploads and installed programs must leave free for events."""
 
 
 def require_space(directory: Path, size: int) -> None:
-    """Raises DiskFull unless `size` more bytes leave the reserve free."""
+    """Raise DiskFull if writing `size` more bytes would leave less than `RESERVE_BYTES` free."""
     missing = size + RESERVE_BYTES - shutil.disk_usage(directory).free
     if missing > 0:
         raise DiskFull(f"the board needs {missing // 2**20 + 1} MiB more free space for this")
 
 
 class Uploads:
-    """A directory of files that are named by their SHA-256. Beyond `max_files`, a new one replaces the oldest.
+    """A directory of uploaded files, each named by its SHA-256. Only the newest `max_files` are kept.
 
-    All methods block, may be called from any thread, and raise OSError, and InvalidRequest for a malformed hash.
+    All methods block and are thread-safe. They raise OSError, and raise InvalidRequest for a malformed hash.
     """
 
     def __init__(self, directory: Path, *, max_bytes: int, max_files: int) -> None:
@@ -46,9 +46,9 @@ class Uploads:
             return Upload(partial.stat().st_size if partial.exists() else 0, complete=False)
 
     def write(self, sha256: str, content_range: str, chunk: bytes) -> Upload:
-        """Store a chunk, which may overlap earlier ones.
+        """Store a chunk, which may overlap earlier chunks. Raises BodyTooLarge, DiskFull.
 
-        A chunk after a gap is ignored. Raises BodyTooLarge, DiskFull.
+        A chunk is ignored if it starts beyond the bytes received so far.
         """
         start, total = _parse_range(content_range, len(chunk))
         if total > self._max_bytes:
@@ -71,7 +71,7 @@ class Uploads:
             return self.state(sha256)
 
     def adopt(self, sha256: str, file: Path) -> None:
-        """Move in a file from the same file system, as if it had been uploaded."""
+        """Move `file` into the directory as if it had been uploaded. It must be on the same file system."""
         with file.open("rb") as content:
             os.fsync(content.fileno())
         with self._lock:
@@ -116,7 +116,7 @@ class Uploads:
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int]:
-    """The offset of a chunk of `size` bytes, and the size of its file."""
+    """Parse the Content-Range of a `size`-byte chunk into the chunk's offset and the file's total size."""
     if found := re.fullmatch(RANGE_PATTERN, header):
         first, last, total = map(int, found.groups())
         if first <= last < total and last - first + 1 == size:

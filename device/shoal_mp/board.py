@@ -7,16 +7,23 @@ import machine
 
 _RP2 = sys.platform == "rp2"
 _CONTROL = 0x400D8000 if "RP2350" in sys.implementation._machine else 0x40058000  # noqa: SLF001
-_SCRATCH = _CONTROL + 0x1C  # the RP2's SDK sets this register for a real watchdog and clears it for a reset
+# The RP2 SDK sets this register for a watchdog, and clears it for a software reset.
+_SCRATCH = _CONTROL + 0x1C
 
 
 def hung() -> bool:
-    """Whether the watchdog caused the last reset. The RP2 also reports that cause after a reset or deep sleep."""
+    """Return whether a watchdog timeout caused the last reset.
+
+    The RP2 also reports WDT_RESET after a software reset or deep sleep, so its scratch register is checked too.
+    """
     return bool(machine.reset_cause() == machine.WDT_RESET and (not _RP2 or machine.mem32[_SCRATCH]))
 
 
 async def feed() -> None:
-    """Start and feed the watchdog. The RP2040 allows 8.3 s at most; an ESP32's network stack can block for longer."""
+    """Start the watchdog and keep feeding it.
+
+    The RP2040 allows a timeout of at most 8.3 s. The ESP32 needs a longer one, because its network stack can block.
+    """
     watchdog = machine.WDT(timeout=8300 if _RP2 else 60_000)
     while True:
         watchdog.feed()
@@ -24,7 +31,10 @@ async def feed() -> None:
 
 
 def stop() -> None:
-    """Keep the watchdog from interrupting a deployment by cable, or the deep sleep of an RP2."""
+    """Disable the watchdog (on an ESP32, postpone it by 30 minutes).
+
+    It would otherwise interrupt a deployment by cable, or the deep sleep of an RP2.
+    """
     if _RP2:
         machine.mem32[_CONTROL] = machine.mem32[_SCRATCH] = 0
     else:
@@ -32,15 +42,15 @@ def stop() -> None:
 
 
 def reset(sleep_s: float) -> None:
-    """Start again, after a deep sleep unless `sleep_s` is 0."""
+    """Reset the board, after `sleep_s` seconds of deep sleep if that is not 0."""
     if sleep_s:
-        longest_s = 4200 if _RP2 else 2_000_000  # the ports raise an error for much more
+        longest_s = 4200 if _RP2 else 2_000_000  # MicroPython rejects much longer sleeps
         machine.deepsleep(max(1, int(min(sleep_s, longest_s) * 1000)))
     machine.reset()
 
 
 async def keep_connected(config: dict[str, str]) -> None:
-    """Connect, and reconnect whenever the link is down. `connect` returns at once, so sampling continues."""
+    """Connect to Wi-Fi, and reconnect whenever the link is down. Other tasks keep running while it connects."""
     import network
 
     station = network.WLAN(network.STA_IF)
@@ -49,7 +59,7 @@ async def keep_connected(config: dict[str, str]) -> None:
             try:
                 if not station.isconnected():
                     station.active(True)
-                    station.disconnect()  # the ESP32 refuses to connect while it is still trying
+                    station.disconnect()  # the ESP32 refuses `connect` during an earlier attempt
                     await asyncio.sleep(0.1)
                     station.connect(config["ssid"], config.get("password"))
             except OSError as error:
@@ -57,5 +67,5 @@ async def keep_connected(config: dict[str, str]) -> None:
             await asyncio.sleep(20)
     finally:
         station.active(False)
-        if hasattr(station, "deinit"):  # the Pico W's radio would keep its power in deep sleep
+        if hasattr(station, "deinit"):  # otherwise the Pico W's radio stays powered in deep sleep
             station.deinit()

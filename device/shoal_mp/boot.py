@@ -1,4 +1,4 @@
-"""Runs the application beside the client, and updates it. `main.py` calls `run`."""
+"""Runs the user's application alongside the client, and installs application updates. `main.py` calls `run`."""
 
 import asyncio
 import gc
@@ -20,21 +20,24 @@ _CPYTHON = not hasattr(sys, "print_exception")
 if _CPYTHON:
     import traceback
 
-    sys.dont_write_bytecode = True  # a cache in a slot could outlive its release
+    sys.dont_write_bytecode = True  # stale bytecode in a slot could be run in place of a newer release
 else:
     # Early collections keep a small heap from fragmenting, which would leave no memory for an update.
     gc.threshold(gc.mem_free() // 16)  # type: ignore[attr-defined]
 
 
 def run() -> None:
-    """Run until the next reset or deep sleep. On a computer this then returns, and the process has to start again."""
+    """Run the device until its next reset or deep sleep.
+
+    On a computer there is no reset, so the function returns and the process must be started again.
+    """
     supervisor = Supervisor()
     try:
         sleep_s = asyncio.run(supervisor.run())
     except Exception as error:  # noqa: BLE001 - the device is unattended, so pause and start again
         supervisor.crash(error)  # if even this fails, main.py resets the board
         sleep_s = 5
-    finally:  # also after Ctrl-C, with which a deployment by cable begins
+    finally:  # also runs on Ctrl-C, which a deployment by cable sends first
         supervisor.device.sync()
         if _BOARD:
             board.stop()
@@ -46,19 +49,19 @@ def run() -> None:
 
 
 class Supervisor:
-    """One start of the device, up to the next reset or deep sleep."""
+    """Supervises one run of the device, from boot to the next reset or deep sleep."""
 
     def __init__(self) -> None:
         self.state = state = slots.start(hung=_BOARD and board.hung())
         sys.path.insert(0, slots.other(state["slot"]) if state["trial"] else state["slot"])
         self.device = Device(version=state["trial"] or state["version"])
         self.tasks: list[asyncio.Task[None]] = []
-        self.sleep_s: float = 0  # what the application returned
-        self.restart_ms = 0  # set by a crash
+        self.sleep_s: float = 0  # the deep sleep that the application asked for
+        self.restart_ms = 0  # when to restart after a crash, or 0
         self.retry_ms = 0  # the earliest time for the next download
 
     async def run(self) -> float:
-        """Return the seconds to sleep before the next start."""
+        """Run the application and the client, and return how many seconds to sleep before the next start."""
         device = self.device
         asyncio.get_event_loop().set_exception_handler(lambda _, context: self.crash(context["exception"]))
         if _BOARD:
@@ -67,7 +70,7 @@ class Supervisor:
                 self.spawn(board.keep_connected(device.config["wifi"]))
         update_first = self.state.pop("update_first", False)
         slots.report(self.state, device)
-        # An application that blocks, or that leaves no memory, could otherwise never be replaced.
+        # Update before loading the application. One that blocks or exhausts memory could otherwise never be replaced.
         if update_first:
             await self.send()
             if await self.update(alone=True):
@@ -77,7 +80,7 @@ class Supervisor:
         sleep_s = await self.watch()
         for task in self.tasks:
             task.cancel()
-        await asyncio.sleep(0.02)  # lets their `finally` blocks run
+        await asyncio.sleep(0.02)  # let the cancelled tasks run their `finally` blocks
         return sleep_s
 
     def spawn(self, work: "Awaitable[None]") -> None:
@@ -96,7 +99,7 @@ class Supervisor:
         self.sleep_s = max(0, await __import__("app").main(self.device) or 0)
 
     def crash(self, error: BaseException) -> None:
-        """Report the first error of this start. Updates continue until the restart."""
+        """Report the first error since boot, and schedule a restart. Updates can be installed until then."""
         if self.restart_ms:
             return
         self.restart_ms = self.deadline("retry_s", 60)
@@ -107,7 +110,7 @@ class Supervisor:
             sys.print_exception(error, file)  # type: ignore[attr-defined]
         text = file.getvalue()
         print(text)  # noqa: T201
-        # Report as much of the traceback's end as fits into an event, in which a character can take 12 bytes.
+        # Report the longest tail of the traceback that fits into an event. One escaped character can take 12 bytes.
         for size in (800, 400, 70):
             try:
                 device.emit(
@@ -118,7 +121,7 @@ class Supervisor:
             return
 
     def deadline(self, key: str, seconds: int) -> int:
-        """The clock's reading after the time in the setting `key`, or by default after `seconds`."""
+        """Return a deadline on the device's clock: now plus the seconds in boot setting `key` (default: `seconds`)."""
         return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(key, seconds))
 
     async def watch(self) -> float:
@@ -143,28 +146,28 @@ class Supervisor:
             if await self.update(alone=False):
                 return 0
             if state["report"]:
-                slots.report(state, device)  # before a sleep, the next round sends it
+                slots.report(state, device)  # the next iteration sends it before any sleep
             elif sleep_s or restart:
                 return sleep_s
 
     async def send(self) -> None:
-        """Deliver the log. Wait for Wi-Fi, but not so long that a missing node drains a battery."""
+        """Send the logged events. Retries while Wi-Fi comes up, but only briefly, to spare the battery."""
         device = self.device
         deadline_ms = self.deadline("send_within_s", 15)
         while not (await device.flush() or device.retry_s) and device.clock.now() < deadline_ms:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
 
     async def update(self, *, alone: bool) -> bool:
-        """Install the offered release, if any.
+        """Install the release that a node has offered, if any. Returns True if it is ready for a trial boot.
 
-        True if one is ready to be tried. `alone` means that no application is loaded.
+        `alone` means that the application is not loaded.
         """
         device, state = self.device, self.state
         version = device.offer
         if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
             return False
         try:
-            slots.save(state, update_first=not alone)  # now, because later there may be no memory for it
+            slots.save(state, update_first=not alone)  # save first: memory may run out later
             from . import ota
 
             await ota.install(device, state, version)

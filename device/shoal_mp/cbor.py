@@ -13,7 +13,7 @@ def _head(major: int, value: int) -> bytes:
 
 
 def dumps(value: object) -> bytes:
-    """Encode `value`. A float takes four bytes if that loses nothing."""
+    """Encode `value` as CBOR. A float is encoded in single precision if that is exact."""
     if value is None or isinstance(value, bool):
         return _head(7, 22 if value is None else 20 + value)
     if isinstance(value, int):

@@ -19,7 +19,7 @@ if False:  # for the type checker: MicroPython has no such modules
 
 
 class Client:
-    """Sends a log to the nodes. It acts only on responses that are signed with the device's key."""
+    """Sends the flash log to a node. Responses are ignored unless they are signed with the device's key."""
 
     def __init__(self, path: str, version: int) -> None:
         self.path = path
@@ -27,16 +27,19 @@ class Client:
         self.log = Log(path[: path.rfind("/") + 1] + "log", **config.get("log", {}))
         self.clock = Clock()
         self.version = version
-        self.offer = 0  # the version of a newer release
-        self.retry_s = 0  # the longest wait that a node asked for in the last attempt
+        self.offer = 0  # the version of a newer release that a node offers, or 0
+        self.retry_s = 0  # the longest Retry-After received during the last attempt
         self.error: str | None = None
         self.connection = Connection(config.get("ca"))
         self.lock = asyncio.Lock()
 
     async def attempt(self, work: "Callable[..., Awaitable[Any]]", *arguments: object) -> "Any":
-        """The result of `work` at the first node where it succeeds, or None with the reason in `error`."""
+        """Try `work` on each node in turn, and return the first successful result.
+
+        If every node fails, return None and put the reason in `self.error`.
+        """
         config, connection = self.config, self.connection
-        await self.lock.acquire()  # `async with` compiles to much more
+        await self.lock.acquire()  # `async with` would compile to much more bytecode
         try:
             # In order: the open connection, the last good URL, the configured ones, multicast, broadcast.
             places = [connection.url if connection.writer else "", config.get("last_url", "")]
@@ -64,7 +67,7 @@ class Client:
                     if not self.retry_s:  # a node's refusal is more informative than the timeouts of others
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
-                    if index or self.retry_s:  # otherwise the node may only have closed an idle connection
+                    if index or self.retry_s:  # a stale idle connection does not rule out its node
                         tried.append(url)
                 else:
                     self.error = None
@@ -76,7 +79,7 @@ class Client:
             self.lock.release()
 
     async def push(self) -> bool:
-        """Send the records that the log holds now. Records that are added meanwhile are not waited for."""
+        """Send the records that are in the log now. Does not wait for records that are added meanwhile."""
         log = self.log
         last = log.last
         # Send `hello` on a new connection, if the acknowledged position may be unknown, or if there is nothing else
@@ -90,13 +93,16 @@ class Client:
                 break
             await self.exchange("events", struct.pack("<IHI", first, count, previous), data)
             if log.mark < first:
-                setbacks += 1  # one is normal when the log diverges
+                setbacks += 1  # one rewind is normal after the log has diverged
                 if setbacks > 1:
                     raise OSError("batch not stored")
         return True
 
     async def fetch(self, version: int, name: str, offset: int) -> bytes:
-        """Up to 1024 bytes of a file of the offered release, none at its end. Raises OSError if no node sends them."""
+        """Download up to 1024 bytes of a release's file from `offset`. Returns b"" at the end of the file.
+
+        Raises OSError if no node serves the request.
+        """
         data: bytes | None = await self.attempt(
             self.exchange, "file", struct.pack("<II", version, offset), name.encode()
         )
@@ -105,7 +111,10 @@ class Client:
         return data
 
     async def exchange(self, name: str, *parts: bytes | memoryview) -> bytes:
-        """Make one request, process the response, and return the bytes after its mark and timestamp."""
+        """Send one signed request, and process the response.
+
+        The response starts with the node's acknowledgement and timestamp. Returns the payload that follows them.
+        """
         config, log, clock = self.config, self.log, self.clock
         key = bytes.fromhex(config["key"])
         path = "/d/v1/%s/%s/%s" % (config["name"], log.id.hex(), name)
@@ -115,7 +124,7 @@ class Client:
             answer = await asyncio.wait_for(
                 self.connection.post(path, head, *parts, signature), config.get("timeout_s", 15)
             )
-        except BaseException:  # also a cancellation, after which the response could still arrive
+        except BaseException:  # even on cancellation, since a late response could still arrive
             self.connection.close()
             raise
         if len(answer) < 48 or not authentic(key, b"ack" + signature, answer):
@@ -133,7 +142,11 @@ class Client:
         return extra
 
     def save(self, name: str, value: str) -> None:
-        """Change a setting on flash first. If that fails the old value stays in use, and the node still accepts it."""
+        """Change a setting, first on flash and then in memory.
+
+        If the write fails, the old value stays in use. That is safe even for a rotated key, since the node still
+        accepts the old key.
+        """
         if self.config.get(name) != value:
             try:
                 files.replace(self.path, json.dumps(dict(self.config, **{name: value})).encode())

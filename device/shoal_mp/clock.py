@@ -11,7 +11,7 @@ except ImportError:  # CPython
 
 
 class Clock:
-    """Milliseconds that never jump or wrap around. `id` changes whenever the count restarts."""
+    """A monotonic millisecond clock that never wraps around. `id` changes whenever the count restarts."""
 
     def __init__(self) -> None:
         self.id = os.urandom(4)
@@ -31,15 +31,19 @@ class Clock:
     def now(self) -> int:
         """Read the clock. Ticks wrap around, so this must be called at least every 12 days."""
         ticks = time.ticks_ms() if hasattr(time, "ticks_ms") else time.monotonic_ns() // 1_000_000
-        # The mask is the period on 32-bit ports, which divides that of others.
+        # 32-bit ports wrap at 2**30 ticks. Other ports wrap at a multiple of that, so this mask suits them all.
         self._ms += (ticks - self._ticks) & 0x3FFFFFFF
         self._ticks = ticks
-        if self.memory:  # saved each time, because NTP may set the RTC at any time
+        if self.memory:  # save on every call, because NTP may change the RTC at any time
             self.memory(struct.pack("<4s4sqq", b"EVC1", self.id, self._ms - _rtc_ms(), self.offset_ms))
         return self._ms
 
     def stamp(self) -> tuple[int, int]:
-        """(quality, milliseconds): 1 is a node's time, 2 an RTC that has been set, and 0 only `now()`."""
+        """Return the best available timestamp as (quality, milliseconds).
+
+        Quality 1 is time learnt from a node, and 2 is time from an RTC that has been set. Quality 0 is just the value
+        of `now()`.
+        """
         now, rtc_ms = self.now(), _rtc_ms()
         if self.offset_ms:
             return 1, now + self.offset_ms

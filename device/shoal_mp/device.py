@@ -1,4 +1,4 @@
-"""What an application uses: `emit` puts events into the flash log, and `run` or `flush` delivers them."""
+"""The API for applications: `emit` puts events into the flash log, and `run` or `flush` delivers them."""
 
 import asyncio
 import json
@@ -13,20 +13,21 @@ class Device(Client):
 
     def __init__(self, path: str = "dev.json", version: int = 0) -> None:
         super().__init__(path, version)
-        self.inherited = self.log.last  # the newest number from before this start
+        self.inherited = self.log.last  # the last record number written before this boot
         self._unsynced: list[bytes] = []
         self._due_ms = 0  # when the oldest unsynced event must be on flash
         self._wake = asyncio.Event()
         clock = self.clock
         if not clock.woke:
-            # The random bytes make the chain differ from that of any copy of this flash.
+            # The random bytes make this log's CRC chain differ from the chain of any clone of this flash.
             boot = {"reset_cause": clock.reset_cause, "version": version, "random": os.urandom(6).hex()}
             self.emit("device.booted", boot, urgent=True)
 
     def emit(self, type: str, data: object, stream: str = "", urgent: bool = False) -> bool:  # noqa: A002, FBT001, FBT002
-        """Record an event. It is on flash after 16 events or 5 seconds; an urgent one is synced and sent at once.
+        """Record an event. Events are written to flash in batches, after at most 16 events or 5 seconds.
 
-        An event that is too large raises ValueError. A full or failing flash only makes this return False.
+        An `urgent` event is written and sent at once. Raises ValueError if the event is too large. Returns False, and
+        raises nothing, if the flash is full or failing.
         """
         now, unsynced = self.clock.now(), self._unsynced
         if not unsynced:
@@ -39,7 +40,10 @@ class Device(Client):
         return True
 
     def sync(self) -> bool:
-        """Write the waiting events to flash. False if some were lost, which a `device.dropped` event will report."""
+        """Write the buffered events to flash.
+
+        Returns False if some were lost. A later `device.dropped` event reports the loss.
+        """
         log = self.log
         self.clock.now()  # tracks the wraparound of the ticks, and prepares for deep sleep
         lost = len(self._unsynced) - log.append(self._unsynced)
@@ -57,7 +61,10 @@ class Device(Client):
         return not lost
 
     async def flush(self) -> bool:
-        """Sync and make one attempt to deliver. True if all that was stored until the call is acknowledged."""
+        """Write the buffered events to flash, and try once to deliver the log.
+
+        Returns True if a node has acknowledged every event that was stored before the call.
+        """
         for _ in range(2):  # sending may free space for the `device.dropped` event
             self.sync()
             if not await self.attempt(self.push):
@@ -67,7 +74,7 @@ class Device(Client):
         return False
 
     async def run(self) -> None:
-        """Sync and deliver until cancelled. Without events it contacts a node about once a minute."""
+        """Write events to flash and deliver them until cancelled. When idle, contact a node about once a minute."""
         timer = asyncio.create_task(self._timer())
         backoff_s = 1
         try:
@@ -86,9 +93,10 @@ class Device(Client):
             timer.cancel()
 
     def status(self) -> dict[str, object]:
-        """The device's status.
+        """Return the device's status.
 
-        `pending` is an upper bound until a node responds. `dropped` counts unreported losses.
+        `pending` is the number of undelivered events, and may be too high until a node has responded. `dropped` is the
+        number of lost events that have not been reported yet.
         """
         log = self.log
         return {
@@ -106,7 +114,7 @@ class Device(Client):
         self.connection.close()
 
     async def _timer(self) -> None:
-        """Sync every 5 seconds, even while a request waits."""
+        """Write buffered events to flash every 5 seconds, even while a request is in flight."""
         while True:
             await asyncio.sleep(5)
             self.sync()

@@ -1,4 +1,4 @@
-"""Verifies Ed25519 signatures (RFC 8032). All inputs are public, so the time it takes may depend on them.
+"""Verifies Ed25519 signatures (RFC 8032). All inputs are public, so the code need not be constant-time.
 
 A point is (X, Y, Z, T) in the RFC's extended coordinates.
 """
@@ -32,7 +32,7 @@ def _add(left: tuple[int, ...], right: tuple[int, ...]) -> tuple[int, ...]:
 
 
 def _decode(value: int) -> tuple[int, ...]:
-    """The point with this encoding, or () if there is none or its x is 0, which no real key has."""
+    """Decode a curve point. Returns () if the encoding is invalid, or if x is 0 (true of no real key)."""
     odd, y = divmod(value, 1 << 255)
     square = _divide(y * y - 1, _D * y * y + 1)
     x = pow(square, (_PRIME + 3) // 8, _PRIME)
@@ -46,7 +46,10 @@ def _decode(value: int) -> tuple[int, ...]:
 
 
 async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
-    """Whether `signature` is valid for the public `key`. Other tasks run meanwhile, because a board needs seconds."""
+    """Return whether `signature` of `message` is valid for the public `key`.
+
+    This takes seconds on a board, so it yields to other tasks regularly.
+    """
     negated_key = _decode(_number(key) ^ 1 << 255)
     s = _number(signature[32:])
     if len(key) != 32 or len(signature) != 64 or not negated_key or s >= _ORDER:
@@ -67,7 +70,10 @@ async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
 
 
 def _root_bits(value: int, degree: int) -> int:
-    """The first 64 bits after the point of a root that is less than 8, by Newton's method."""
+    """Return the first 64 fractional bits of the `degree`-th root of `value`, using Newton's method.
+
+    The root must be less than 8.
+    """
     root = 8 << 64
     while True:
         closer = ((degree - 1) * root + (value << 64 * degree) // root ** (degree - 1)) // degree
@@ -77,7 +83,7 @@ def _root_bits(value: int, degree: int) -> int:
 
 
 def _rotations(value: int, *distances: int) -> int:
-    """The XOR of rotations to the right. The caller drops the bits above the 64th."""
+    """Rotate `value` right by each of `distances` and XOR the results. The caller must mask to 64 bits."""
     twice = value << 64 | value
     result = 0
     for distance in distances:
@@ -86,7 +92,10 @@ def _rotations(value: int, *distances: int) -> int:
 
 
 async def sha512(message: bytes) -> bytes:
-    """SHA-512 (FIPS 180-4), which MicroPython lacks. Other tasks run meanwhile, because a board may need seconds."""
+    """Compute SHA-512 (FIPS 180-4), which MicroPython lacks.
+
+    This may take seconds on a board, so it yields to other tasks regularly.
+    """
     # The constants are computed because a table would be larger than this code.
     state: list[int] = []
     constants = b""

@@ -14,7 +14,7 @@ def read(path: str, buffer: memoryview | None = None) -> "Any":
 
 
 def retry(read: "Callable[..., Any]", *arguments: object) -> "Any":
-    """The result of `read`, or b"" if its file does not exist. Raises OSError if three tries fail."""
+    """Call `read`, with up to three attempts. Returns b"" if the file is missing. Raises OSError if all fail."""
     for _ in range(3):
         try:
             return read(*arguments)
@@ -26,22 +26,22 @@ def retry(read: "Callable[..., Any]", *arguments: object) -> "Any":
 
 
 def write(path: str, mode: str, *parts: bytes) -> None:
-    """Write and sync. The parts are not joined, since a fragmented heap may have no block that large."""
+    """Write `parts` to a file and sync it. They are not joined first, as a fragmented heap may lack the room."""
     with open(path, mode) as file:
         for part in parts:
             if file.write(part) != len(part):
                 raise OSError(28)  # ENOSPC
         file.flush()
-        if hasattr(os, "fsync"):  # MicroPython has none, and syncs in `flush`
+        if hasattr(os, "fsync"):  # MicroPython has no fsync, and syncs in `flush`
             os.fsync(file)
 
 
 def replace(path: str, *parts: bytes) -> None:
-    """Create or replace a file, and create its directory. After a power cut it has the old content or the new."""
+    """Create or replace a file atomically, even across a power cut. Its directory is created if necessary."""
     directory = path.rpartition("/")[0] or "."
     if not retry(os.stat, directory):
         os.mkdir(directory)
-    temporary = directory + "/.tmp"  # one name for all, so that leftovers cannot pile up
+    temporary = directory + "/.tmp"  # always the same name, so that leftovers cannot pile up
     write(temporary, "wb", *parts)
     os.rename(temporary, path)
     if hasattr(os, "fsync"):

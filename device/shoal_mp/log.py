@@ -1,4 +1,4 @@
-"""The flash log: numbered records with chained CRCs, in segment files named for their first number.
+"""The flash log: numbered records with chained CRCs, in segment files named after their first record number.
 
 A segment is `CRC of the previous record u32 | records`, and a record is `length u16 | CRC u32 | payload`.
 """
@@ -18,7 +18,7 @@ def _chain(previous: int, seq: int, data: bytes | memoryview) -> int:
 
 
 def _intact(data: memoryview, start: int, seq: int, previous: int) -> bool:
-    """Whether record `seq` is at `start`, undamaged."""
+    """Return whether an undamaged record with the number `seq` begins at offset `start`."""
     room = len(data) - start - 6
     if room < 1:
         return False
@@ -27,7 +27,10 @@ def _intact(data: memoryview, start: int, seq: int, previous: int) -> bool:
 
 
 def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, int, int, int]]":
-    """Yield (number, previous CRC, CRC, start, end) for a segment's intact records, from `seq` to before `stop`."""
+    """Yield (number, previous CRC, CRC, start offset, end offset) for each intact record of a segment.
+
+    `seq` is the number of the segment's first record. The scan ends before record number `stop`.
+    """
     start = intact_end = 4
     previous = int.from_bytes(data[:4], "little")
     while seq < stop and start + 6 < len(data):
@@ -37,8 +40,9 @@ def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, in
             intact_end = end
             yield seq, previous, crc, start, end
         elif start == intact_end:
-            # Search for the next record. It follows from the stored CRC or, if that is damaged, from the computed one.
-            # The search is slow, so after a failure the stored lengths are followed to the next intact record.
+            # This record is damaged, so try each offset for the next record. That record's CRC chains from this
+            # record's stored CRC or, if the stored CRC is damaged, from the recomputed one. The search is slow, so if
+            # it fails, the scan follows the stored lengths until it reaches an intact record.
             computed = _chain(previous, seq, b"")
             for candidate in range(start + 7, start + 1031):
                 computed = crc32(data[candidate - 1 : candidate], computed)
@@ -51,7 +55,11 @@ def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, in
 
 
 class Log:
-    """Opening writes nothing, and raises OSError if the directory is unreadable. Other errors are kept in `error`."""
+    """The device's event log on flash.
+
+    The constructor writes nothing, and raises OSError if the directory is unreadable. All other I/O errors are stored
+    in `error` instead of being raised.
+    """
 
     def __init__(
         self, path: str, segment_bytes: int = 4096, segments: int = 64, full: str = "drop_oldest"
@@ -63,8 +71,8 @@ class Log:
         self.segments = segments
         self.full = full
         self.error: Exception | None = None
-        self.last = 0  # the newest number
-        self.mark = 0  # the newest number that a node has acknowledged
+        self.last = 0  # the number of the newest record
+        self.mark = 0  # the number of the newest record that a node has acknowledged
         self.crc = 0  # the CRC of the newest record
         self._size = 0  # the size of the newest segment, or 0 if nothing may be appended to it
         self.buffer = memoryview(bytearray(4096))  # allocated once, before the heap is fragmented
@@ -75,18 +83,21 @@ class Log:
             self.last = first - 1
             for record in _scan(data, first, first + 4096):
                 self.last, _, self.crc, _, self._size = record
-            # Skip as many numbers as an unreadable tail could hold, at 7 bytes each. So none is used twice, and the
-            # node's gap covers the loss. No segment is written empty, so an empty one may have been full.
+            # Skip as many record numbers as a damaged tail could contain, at 7 bytes per record. No number is then
+            # reused, and the node sees the loss as a gap. Segments are never written empty, so assume that one which
+            # reads as empty was full.
             self.last += ((len(data) or 4096) - self._size + 6) // 7
         self._saved = state = bytes(self._load("id"))
         if state[20:] != pack("<I", crc32(state[:20])):
-            # Records may have been sent under the lost id. Any parent makes the node check for duplicates.
+            # The saved log id is lost or missing, so create one. Existing records may have been sent under the old id.
+            # A non-zero parent id, even a random one, makes the node check them for duplicates.
             state = os.urandom(16 if self.last else 8) + bytes(12)
-        # `dropped` counts unreported events that never got a number. The node reports missing numbers.
+        # `dropped` counts the events that were lost before they got a record number, and are not yet reported. Lost
+        # records that had a number are reported by the node.
         self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
 
     def append(self, payloads: list[bytes]) -> int:
-        """Store payloads of 1 to 1024 bytes durably. Returns how many, from the first, were stored."""
+        """Append payloads of 1 to 1024 bytes each, durably and in order. Returns how many were stored."""
         before = self.last
         try:
             while rest := payloads[self.last - before :]:
@@ -115,9 +126,10 @@ class Log:
                 self.error = error
 
     def batch(self) -> tuple[int, int, int, memoryview]:
-        """(first number, count, previous CRC, bytes) of the next consecutive records after the mark.
+        """Return the next run of unacknowledged records as (first number, count, previous CRC, bytes).
 
-        The bytes stay valid until the next `batch` or `acknowledge`, whatever is appended or dropped meanwhile.
+        The bytes stay valid until the next call of `batch` or `acknowledge`, even if records are appended or dropped
+        meanwhile.
         """
         first, count, chain, begin, stop = self.last + 1, 0, 0, 0, 0
         for segment in self.read(self.mark + 1):
@@ -133,27 +145,33 @@ class Log:
         return first, count, chain, self.buffer[begin:stop]
 
     def acknowledge(self, mark: int, crc: int) -> None:
-        """Trim up to a node's mark. If the mark contradicts the records, take a new id instead."""
+        """Process a node's acknowledgement of the records up to `mark`, and delete the segments that it covers.
+
+        If `mark` and `crc` do not match the local records, the log has diverged and takes a new id instead.
+        """
         if not self._agrees(mark, crc):
             self.id, self.parent, self.mark = os.urandom(8), self.id, 0
             self.save()
             return
         self.mark = mark
         try:
-            # The newest segment stays, because it carries the numbering and the chain.
+            # Keep the newest segment, because the record numbers and the CRC chain continue from it.
             while len(self._firsts) > 1 and self._firsts[1] <= mark + 1:
                 self._drop_oldest()
         except OSError as error:
             self.error = error
 
     def read(self, seq: int) -> "Iterator[Iterator[tuple[int, int, int, int, int]]]":
-        """Load each segment into `buffer`, from the one that contains `seq`, and yield its `_scan`."""
+        """Yield a `_scan` iterator for each segment, starting with the segment that contains record `seq`.
+
+        Each segment is loaded into `buffer`.
+        """
         for first, stop in zip(self._firsts, self._firsts[1:] + [self.last + 1]):
             if seq < stop:
                 yield _scan(self._load(first), first, stop)
 
     def _agrees(self, mark: int, crc: int) -> bool:
-        older = True  # the mark is older than every intact record, so accepting it discards nothing
+        older = True  # a mark before every intact record is safe to accept: it discards nothing
         for segment in self.read(0):
             for seq, previous, own, _, _ in segment:
                 if seq == mark:
@@ -166,7 +184,7 @@ class Log:
     def _write(self, payloads: list[bytes]) -> None:
         """Write as many payloads as fit into one segment."""
         size, seq, crc = self._size, self.last, self.crc
-        # MicroPython cannot truncate a file, so a torn write also ends a segment.
+        # MicroPython cannot truncate a file, so a new segment is also started after a torn write.
         extend = 0 < size <= self.segment_bytes - 6 - len(payloads[0])
         if not extend or os.stat(self._path(self._firsts[-1]))[6] != size:
             extend, size = False, 4
@@ -183,13 +201,13 @@ class Log:
         else:
             if len(self._firsts) >= self.segments:
                 raise OSError(28)  # as if the file system were full
-            self._size = 0  # the new file may exist even after an error, and must not be overtaken
+            self._size = 0  # even a failed write may create the new segment, so close the old one
             files.replace(self._path(self.last + 1), pack("<I", self.crc), *parts)
             self._firsts.append(self.last + 1)
         self._size, self.last, self.crc = size, seq, crc
 
     def _load(self, name: int | str) -> memoryview:
-        """A file that stays unreadable counts as damaged, so that it cannot block the log."""
+        """Read a file into `buffer`. An unreadable file is treated as empty, so that it cannot block the log."""
         try:
             return memoryview(files.retry(files.read, self._path(name), self.buffer))
         except OSError as error:

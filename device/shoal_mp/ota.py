@@ -1,4 +1,4 @@
-"""Downloads a signed release into the idle slot. This module is imported only when one is offered."""
+"""Downloads a signed release into the idle slot. This module is imported only when a node offers a release."""
 
 import json
 import os
@@ -12,22 +12,25 @@ if False:  # for the type checker
 
     from .device import Device
 
-BOOT_VERSION = 1  # is increased when applications get a feature that older copies of this package lack
+BOOT_VERSION = 1  # increase this whenever the package gains a feature that applications may need
 MAX_MANIFEST_BYTES = 4096
 
 
 def is_file_name(name: str) -> bool:
-    """Whether a file of this name stays inside its slot on every file system."""
+    """Return whether `name` is a plain file name that cannot escape the slot's directory on any file system."""
     unusual = name.lower().strip("abcdefghijklmnopqrstuvwxyz0123456789_-.")
     return 0 < len(name) <= 64 and name[0] not in ".-" and not unusual
 
 
 async def install(device: "Device", state: "slots.State", version: int) -> None:
-    """Put `version` on trial from the next start, or reject it. Raises OSError if it is worth another attempt."""
+    """Download release `version` and schedule its trial for the next start, or reject the release.
+
+    Raises OSError for a failure that is worth a retry.
+    """
     slot = slots.other(state["slot"])
     try:
         wanted = (await _manifest(device, state, version))["files"]
-        slots.save(state)  # the flash may still name a trial in this slot that could not be counted
+        slots.save(state)  # clear any abandoned trial of this slot that is still recorded on flash
         _clear(slot, wanted)
         for name, (size, digest) in wanted.items():
             path = slot + "/" + name
@@ -53,7 +56,7 @@ def _require(valid: object, name: str) -> None:
 
 
 async def _manifest(device: "Device", state: "slots.State", version: int) -> "Any":
-    """The manifest, if it is authentic and meant for this device."""
+    """Download and return the manifest. Raises ValueError unless it is authentic and meant for this device."""
     text = b""
     while chunk := await device.fetch(version, "", len(text)):
         text += chunk

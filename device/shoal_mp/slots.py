@@ -1,11 +1,12 @@
-"""Which of the application directories `a` and `b` runs, and how a new version is tried.
+"""Tracks which of the application directories `a` and `b` runs, and the trial of a new version.
 
 The state is one JSON object, which is replaced atomically:
 
 - `slot`, `version`: the confirmed application.
-- `trial`: the version in the other slot that is being tried, or 0. `starts` and `failures` count for it.
+- `trial`: the version on trial in the other slot, or 0.
+- `starts`, `failures`: how often the version on trial has started and failed.
 - `rejected`: the last version that was refused or failed.
-- `report`: the type and data of an outcome that is not in the log yet.
+- `report`: the type and data of an event about the last outcome, until that event is in the log.
 - `update_first`: true if the next start has to check for an update before it loads the application.
 """
 
@@ -24,7 +25,7 @@ STATE_FILE = "boot.st"
 
 
 def decode(text: str | bytes = "") -> "State":
-    """The state that is in the text of STATE_FILE; by default that of a device without the file."""
+    """Parse the contents of STATE_FILE. Empty text gives the initial state."""
     state = {"slot": "a", "version": 0, "trial": 0, "rejected": 0, "report": None}
     state.update(json.loads(text or "{}"))
     return state
@@ -42,7 +43,10 @@ def save(state: "State", **changes: object) -> None:
 
 
 def start(*, hung: bool) -> "State":
-    """Load the state and count a start. `hung` says that the watchdog caused the last reset."""
+    """Load the state at boot, and count this boot if a version is on trial.
+
+    `hung` means that the watchdog caused the last reset.
+    """
     state = decode()
     try:
         state = decode(files.retry(files.read, STATE_FILE))
@@ -53,21 +57,21 @@ def start(*, hung: bool) -> "State":
                 update_first=True,
                 report=["device.crashed", {"version": state["version"], "reason": "watchdog"}],
             )
-        elif state.get("update_first"):  # it holds for this start only
+        elif state.get("update_first"):  # the flag applies to this start only
             save(state.copy(), update_first=False)
-        # Brown-outs and wakes are not failures, but they must not keep a version on trial indefinitely.
+        # Brown-outs and wake-ups are not failures, but the number of starts is limited so that every trial ends.
         version = state["trial"]
         if version and state["starts"] >= 30:
             reject(state, version, "unconfirmed")
         elif version:
             save(state, starts=state["starts"] + 1, report=["device.update_trying", {"version": version}])
-    except (OSError, ValueError) as error:  # a trial that cannot be counted might never end
+    except (OSError, ValueError) as error:  # skip the trial: without saved counts it might never end
         state.update(trial=0, report=["device.boot_error", {"reason": repr(error)}])
     return state
 
 
 def fail(state: "State", reason: str) -> None:
-    """Count a failure of the version on trial. The third ends the trial."""
+    """Count a failure of the version on trial. The third failure rejects the version."""
     if state["failures"] >= 2:
         reject(state, state["trial"], reason)
     else:
@@ -81,7 +85,7 @@ def reject(state: "State", version: int, reason: str) -> None:
 
 
 def confirm(state: "State") -> None:
-    """Keep the version on trial."""
+    """Confirm the version on trial, so that its slot becomes the active one."""
     version = state["trial"]
     save(
         state,
@@ -93,7 +97,7 @@ def confirm(state: "State") -> None:
 
 
 def report(state: "State", device: "Device") -> None:
-    """Move the last outcome into the log. A power cut can repeat its event, but cannot lose it."""
+    """Emit the event in `state["report"]`, if any. A power cut may duplicate the event, but cannot lose it."""
     outcome = state["report"]
     if outcome:
         state["report"] = None

@@ -1,4 +1,4 @@
-"""How messages reach a node: their MACs, one HTTP connection, and the probe that finds nodes."""
+"""The device's transport: message authentication, one HTTP connection, and node discovery over UDP."""
 
 import asyncio
 import os
@@ -11,7 +11,10 @@ if False:  # for the type checker: MicroPython has no such module
 
 
 def mac(key: bytes, *parts: bytes | memoryview) -> bytes:
-    """HMAC-SHA256 (RFC 2104) of the concatenated parts, which MicroPython lacks. The key has at most 64 bytes."""
+    """Return the HMAC-SHA256 (RFC 2104) of the concatenated `parts`. `key` may be at most 64 bytes long.
+
+    MicroPython has no `hmac` module.
+    """
     for pad in (0x36, 0x5C):
         state = sha256(bytes(byte ^ pad for byte in key + bytes(64 - len(key))))
         for part in parts:
@@ -22,8 +25,8 @@ def mac(key: bytes, *parts: bytes | memoryview) -> bytes:
 
 
 def authentic(key: bytes, head: bytes, data: bytes) -> bool:
-    """Whether `data` ends with the MAC of `head` and of the rest of `data`."""
-    # Comparing MACs of both sides keeps the duration from revealing how many bytes were right.
+    """Return whether the last 32 bytes of `data` are the MAC of `head + data[:-32]`."""
+    # MAC both values again before comparing them, so that timing does not reveal how many bytes matched.
     return mac(key, mac(key, head, data[:-32])) == mac(key, data[-32:])
 
 
@@ -60,7 +63,7 @@ class Connection:
         return data
 
     async def open(self, scheme: str, address: str) -> None:
-        """Connect. A device that has a certificate authority never uses plain HTTP."""
+        """Open the connection. HTTPS is required if a CA certificate is configured, and plain HTTP otherwise."""
         if scheme != ("https:" if self.ca else "http:"):
             raise ValueError("use https with ca, http without")
         context = None
@@ -74,19 +77,23 @@ class Connection:
         self.reader, self.writer = await asyncio.open_connection(
             host, int(port or (443 if context else 80)), ssl=context
         )
-        # CPython sets TCP_NODELAY itself. The unix port lacks its name, and the RP2 has another number for it.
+        # Set TCP_NODELAY on MicroPython (CPython sets it itself). The unix port does not define the constant, so 1 is
+        # the fallback. The RP2 port defines a different value.
         if hasattr(self.writer, "s") and not context:
             self.writer.s.setsockopt(6, getattr(socket, "TCP_NODELAY", 1), 1)
 
     async def read(self, data: bytes) -> bytes:
-        """`data` followed by what arrives next."""
+        """Read more bytes from the connection, and return them appended to `data`."""
         more = len(data) < 2048 and await self.reader.read(512)
         if not more:
             raise OSError("answer cut off or too long")
         return data + more
 
     def close(self) -> None:
-        """Close at once. The stream's own `close` does nothing on MicroPython, and waits for the peer on CPython."""
+        """Close the socket at once.
+
+        The stream's `close` is not used: it does nothing on MicroPython, and waits for the peer on CPython.
+        """
         writer, self.writer = self.writer, None
         if hasattr(writer, "s"):
             writer.s.close()
@@ -101,7 +108,10 @@ def _header(head: bytes, name: bytes) -> int:
 
 
 async def probe(name: str, key: bytes, address: str, config: "dict[str, Any]", tried: list[str]) -> str:
-    """The URL of the first node outside `tried` that proves within a second to know the key, or ""."""
+    """Send a discovery datagram, and return the URL of the first node that responds with a valid MAC.
+
+    URLs in `tried` are ignored. Returns "" if no such response arrives within a second.
+    """
     message = b"EVQ1" + os.urandom(8) + name.encode()
     signature = mac(key, message)
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -111,7 +121,7 @@ async def probe(name: str, key: bytes, address: str, config: "dict[str, Any]", t
         # The source address selects the interface, also for multicast and broadcast.
         udp.bind(socket.getaddrinfo(config.get("interface", "0.0.0.0"), 0)[0][-1])  # noqa: S104 - any interface
         udp.sendto(message + signature, socket.getaddrinfo(address, config.get("port", 4593))[0][-1])
-        for _ in range(50):  # MicroPython's asyncio has no datagrams
+        for _ in range(50):  # poll, because MicroPython's asyncio does not support UDP
             await asyncio.sleep(0.02)
             try:
                 answer = udp.recv(256)

@@ -19,7 +19,7 @@ from shoal.types import (
 
 
 class _Job(NamedTuple):
-    """An event that the caller's thread has to handle. `failure` receives what the handler raised, or None."""
+    """An event for the caller's thread to handle. `failure` resolves to the handler's exception, or to None."""
 
     event: Delivered
     failure: Future[Exception | None]

@@ -1,8 +1,8 @@
-"""Runs an event loop in its own thread, and coroutines on it for other threads.
+"""Runs an event loop in a dedicated thread, and lets other threads run coroutines on that loop.
 
-The garbage collector can run in any thread at any time, and can finalize objects that close a store, a tail or a
-consumer. To avoid deadlocks, nothing here waits for a lock that the same thread may hold, or for a loop that may be
-waiting for the same thread.
+The garbage collector can run in any thread at any time, and a finalizer may close a store, a tail or a consumer. Two
+rules therefore prevent deadlocks. A thread never waits for a lock that it may already hold. A thread never waits for a
+loop that may be waiting for that thread.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ R = TypeVar("R")
 
 
 def _nothing() -> None:
-    """The default for `ended`."""
+    """Do nothing. This is the default `ended` callback of `LoopCall`."""
 
 
 async def _nothing_to_close() -> None:
-    """The default for `at_end`."""
+    """Do nothing. This is the default for `LoopThread.at_end`."""
 
 
 class LoopCall(Generic[T]):
-    """A coroutine to run on the loop. `ended` is called when it has finished, failed or was cancelled."""
+    """A coroutine to run on the loop. `ended` is called when the coroutine returns, fails or is cancelled."""
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], ended: Callable[[], None] = _nothing) -> None:
         self._coroutine = coroutine
@@ -61,7 +61,7 @@ class LoopCall(Generic[T]):
             self._task.cancel()
 
     def refuse(self) -> None:
-        """End the call without running the coroutine, unless it has started."""
+        """End the call without running the coroutine. Does nothing if the coroutine has already started."""
         if self._task is None:
             self._coroutine.close()
             self._end(None)
@@ -103,7 +103,7 @@ class LoopThread:
     # -- calls -----------------------------------------------------------------------------------
 
     def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
-        """Run `coroutine` on the loop, and wait for its result. Raises what it raises."""
+        """Run `coroutine` on the loop and wait for its result. Its exception is re-raised in this thread."""
         call = LoopCall(coroutine)
         return self.run_while(call, call.outcome)
 
@@ -124,7 +124,8 @@ class LoopThread:
                 call.refuse()
             return wait()
         except BaseException:
-            # Usually Ctrl-C. If the call itself has failed, it is already finished, and this does nothing.
+            # Usually this is Ctrl-C. If the error came from the coroutine, the call has ended and `abandon` does
+            # nothing.
             self._submit(call.abandon)
             raise
         finally:
@@ -157,8 +158,9 @@ class LoopThread:
     def stop(self) -> None:
         """Call `at_end`, cancel the remaining calls, and end the thread. Does nothing if the thread has ended.
 
-        Returns when this is done, and raises what `at_end` raised. On one of the loop's own threads it returns at
-        once, because the loop may need that thread to finish. In a forked child it does nothing.
+        Blocks until the thread has ended, and re-raises any error from `at_end`. When called on the loop's thread or
+        one of its helper threads, the method returns at once, because the loop may be waiting for that thread. In a
+        forked child process, the method does nothing.
         """
         if self._inherited:
             return
@@ -174,7 +176,7 @@ class LoopThread:
             raise failure
 
     def inherited(self) -> None:
-        """Mark this object as inherited by a forked child process, in which its thread does not exist."""
+        """Record that this process is a forked child, in which the loop's thread does not exist."""
         self._inherited = True
 
     # -- the thread ------------------------------------------------------------------------------

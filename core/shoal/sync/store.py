@@ -71,10 +71,10 @@ class Store:
         )
 
     def close(self) -> None:
-        """Close the store, and end calls that other threads are waiting for. Does nothing if it is closed.
+        """Close the store, and end the calls on which other threads are blocked. Closing twice is harmless.
 
-        The store is closed when this returns. The exception is a call by the garbage collector on one of the store's
-        own threads: it returns at once, and the store is closed soon afterwards.
+        The store is normally closed by the time this method returns. If the garbage collector calls the method on one
+        of the store's own threads, the method returns at once, and the store closes soon afterwards.
         """
         self._loop.stop()
 

@@ -1,4 +1,4 @@
-"""A tail, with blocking calls."""
+"""The blocking version of a tail, an iterator that follows new events."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class Tail(Iterator[Event | CaughtUp]):
             self._waiting = None
 
     def close(self) -> None:
-        """End the tail, also while another thread iterates over it. Does nothing if it has ended."""
+        """Close the tail, even while another thread is iterating over it. Closing twice is harmless."""
         self._loop.call_to_close(self._close())
 
     async def _close(self) -> None:

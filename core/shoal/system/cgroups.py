@@ -18,7 +18,7 @@ class Memory(NamedTuple):
 
 
 def limit_memory(machine: Memory, root: Path = Path("/")) -> Memory:
-    """Reduce the machine's memory to what this process may use. The file cache counts as available."""
+    """Return the `machine` figures, capped by the cgroup memory limits. File cache counts as available."""
     total, available = machine
     for group in _groups(root, "memory"):
         limits = [_number(group / name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes")]
@@ -31,7 +31,7 @@ def limit_memory(machine: Memory, root: Path = Path("/")) -> Memory:
 
 
 def limit_processors(count: int, root: Path = Path("/")) -> int:
-    """Reduce the number of processors to the CPU quota of this process, rounded up."""
+    """Return `count`, capped by this process's CPU quota. The quota is rounded up to whole processors."""
     for group in _groups(root, "cpu"):
         quota, period = _number(group / "cpu.cfs_quota_us"), _number(group / "cpu.cfs_period_us")
         words = _read(group / "cpu.max").split()
@@ -43,7 +43,7 @@ def limit_processors(count: int, root: Path = Path("/")) -> int:
 
 
 def _groups(root: Path, controller: str) -> Iterator[Path]:
-    """The directories of this process's group and of its parents."""
+    """Yield the directory of this process's cgroup, and then the directories of its ancestors."""
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         top = root / "sys/fs/cgroup"
@@ -52,7 +52,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 continue
             top /= controller
         group = top / path.lstrip("/")
-        if not group.is_dir():  # a container may see the host's path, with its own group at the top
+        if not group.is_dir():  # a container may see the host's path, while its cgroup is at `top`
             group = top
         yield group
         while group != top:
@@ -67,7 +67,7 @@ def _cache_bytes(group: Path) -> int:
 
 
 def _number(file: Path) -> int | None:
-    """The number in a file; None if the file is missing or sets no limit."""
+    """Return the number in a cgroup file, or None if the file is missing or sets no limit."""
     text = _read(file).strip()
     return int(text) if text.isdecimal() else None
 

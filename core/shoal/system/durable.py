@@ -14,13 +14,16 @@ from typing import Final
 from shoal.system.ownership import UNSUPPORTED, give_to_owner, make_directories
 
 _CANNOT_SYNC: Final = UNSUPPORTED | {errno.ENOENT, errno.EBADF, errno.ENOTTY}
-"""What network shares return when they cannot sync a directory. An I/O error or a full disk is never ignored."""
+"""The errno values of network shares that cannot sync a directory. I/O errors and ENOSPC are excluded."""
 _lenient: Final = ContextVar("lenient", default=False)
 
 
 @contextmanager
 def allowing_shares() -> Iterator[None]:
-    """Accept file systems that cannot sync a directory. This is for a user's files, and never for those of a node."""
+    """Within this block, tolerate file systems that cannot sync a directory, such as network shares.
+
+    Use this only for a user's files, never for a node's data.
+    """
     token = _lenient.set(True)
     try:
         yield
@@ -37,7 +40,7 @@ def locked(directory: Path) -> Iterator[None]:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
         yield
     finally:
-        # Closing is not enough if a forked process shares the descriptor.
+        # Unlock explicitly: closing would not release the lock if a forked process shares the descriptor.
         fcntl.flock(descriptor, fcntl.LOCK_UN)
         os.close(descriptor)
 

@@ -1,7 +1,7 @@
-"""Serial numbers of a machine, by which a board notices that its card was moved to another board.
+"""Reads hardware serial numbers, so that a node notices when its SD card is moved to another board.
 
-In a container there are none, because its volume may move to any machine. Some machines have none either. Every call
-blocks for a short time.
+No serial numbers are reported in a container, because a container's volume may move to any machine. Some machines have
+no serial numbers at all. Every call blocks for a short time.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ _LOCAL_BIT: Final = 0x02
 
 
 def read_serials(root: Path = Path("/")) -> tuple[str, ...]:
-    """The serial number of a small board, the UUID of a PC, and the addresses of the built-in network interfaces.
+    """Return the board's serial number or the PC's UUID, and the MAC addresses of the built-in interfaces.
 
-    A machine counts as the same while it keeps one of them, so a network card may be replaced if there are others.
+    A machine counts as unchanged as long as any one of these values matches. A network card can therefore be replaced
+    if the machine has another identifier.
     """
     if _is_container(root):
         return ()
@@ -33,7 +34,10 @@ def read_serials(root: Path = Path("/")) -> tuple[str, ...]:
 
 
 def digests(serials: Sequence[str], key: bytes) -> tuple[bytes, ...]:
-    """Digests that peers get instead of the serial numbers. They can be compared only with those of the same `key`."""
+    """Return keyed hashes of `serials`, which are sent to peers in place of the serial numbers.
+
+    Two hashes are comparable only if they were made with the same `key`.
+    """
     return tuple(
         hashlib.blake2b(serial.encode(), key=key, digest_size=DIGEST_BYTES).digest() for serial in serials
     )
@@ -49,10 +53,10 @@ def _is_container(root: Path) -> bool:
 
 
 def _permanent_addresses(root: Path) -> list[str]:
-    """The factory MAC addresses of the interfaces that are neither virtual nor on USB.
+    """Return the factory MAC addresses of the built-in interfaces, leaving out virtual and USB ones.
 
-    There are none if one interface currently uses another address, as Wi-Fi often does, because the remaining
-    ones may belong to a dock that many laptops share.
+    Returns an empty list if any built-in interface is not using its factory address, as is common with Wi-Fi. The
+    remaining addresses might then belong to a dock that many laptops share.
     """
     try:
         devices = [(each, each / "device") for each in (root / "sys/class/net").iterdir()]

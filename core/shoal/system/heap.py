@@ -1,8 +1,8 @@
-"""Keeps the C heap small enough for a small board. It has no effect without glibc (musl, macOS).
+"""Keeps the C heap small enough for a small board. Has no effect on systems without glibc (musl, macOS).
 
-Responses of many megabytes fragment the heap. By default glibc keeps the free memory and serves ever larger
-blocks from it. This module makes glibc map and unmap large blocks individually, and returns unused pages to
-the system a few seconds after the last large response.
+Responses of many megabytes fragment the heap. By default, glibc keeps the freed memory and allocates ever larger blocks
+from the heap. This module makes glibc use a separate mmap for each large block. It also returns unused pages to the
+system a few seconds after the last large response.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ LARGE_BYTES: Final = 256 * 1024
 QUIET_S: Final = 3.0
 
 _MAP_BYTES: Final = 1024 * 1024
-"""Blocks of at least this size are mapped individually. A lower value makes 1 MB appends cost 50% more."""
+"""Each block of at least this size gets its own mmap. A lower value makes 1 MB appends cost 50% more."""
 _TRIM_BYTES: Final = 8 * 1024 * 1024
 _ARENAS: Final = 2
-"""By default each thread gets its own heap, and each of these keeps up to `_TRIM_BYTES` of free memory."""
+"""The limit on malloc arenas. By default each thread has one, which keeps up to `_TRIM_BYTES` of free memory."""
 _M_ARENA_MAX: Final = -8
 _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
@@ -27,7 +27,10 @@ _M_MMAP_THRESHOLD: Final = -3
 
 
 def limit_heap() -> None:
-    """Map large blocks individually, and let threads share heaps. Call this only in a process that shoal owns."""
+    """Make malloc use mmap for large blocks and share arenas among threads.
+
+    The settings are process-wide, so call this only in a process that shoal owns.
+    """
     set_option = _glibc_function("mallopt")
     if set_option is not None:
         set_option(_M_MMAP_THRESHOLD, _MAP_BYTES)
@@ -43,7 +46,7 @@ class HeapTrimmer:
         self._timer: asyncio.TimerHandle | None = None
 
     def served(self, size: int) -> None:
-        """Record the size of a request or a response in bytes."""
+        """Note a request or response of `size` bytes. A large one restarts the timer for the next trim."""
         if size >= LARGE_BYTES:
             self.close()
             self._timer = asyncio.get_running_loop().call_later(QUIET_S, self._begin)

@@ -1,4 +1,7 @@
-"""Binds listening sockets, even to an address not yet assigned, since DHCP and Wi-Fi may come up after the start."""
+"""Binds listening sockets, even to an address that no interface has yet.
+
+DHCP and Wi-Fi may come up only after the node has started.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from typing import Any, Final
 from shoal.base.address import split_address
 
 _FREE_BIND: Final = {socket.AF_INET: (socket.IPPROTO_IP, 15), socket.AF_INET6: (socket.IPPROTO_IPV6, 78)}
-"""Linux's IP_FREEBIND and IPV6_FREEBIND, with which a socket may have an address that no interface has."""
+"""Linux's IP_FREEBIND and IPV6_FREEBIND options, which allow binding to an address that is not assigned."""
 
 _Endpoint = tuple[socket.AddressFamily, Any]
 
@@ -21,9 +24,9 @@ _log: Final = logging.getLogger(__name__)
 
 
 async def take_address(address: str) -> list[socket.socket]:
-    """Sockets bound to `HOST:PORT`: one, or one for each address of a name. `[::]` also accepts IPv4.
+    """Return sockets bound to `HOST:PORT`, one for each IP address of the host. `[::]` also accepts IPv4.
 
-    If the machine has none of the addresses yet, this logs a warning, and the sockets become reachable once an address
+    If the machine has none of the addresses yet, a warning is logged, and the sockets become reachable once an address
     is assigned. Raises OSError, for example if the port is in use, and ValueError.
     """
     host, port = split_address(address)
@@ -41,7 +44,7 @@ async def take_address(address: str) -> list[socket.socket]:
 
 
 def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socket]:
-    """Bind the addresses that the machine has or, with `missing`, all of them."""
+    """Bind a socket to each endpoint. Addresses that the machine lacks are skipped unless `missing` is set."""
     bound: list[socket.socket] = []
     try:
         for family, endpoint in endpoints:

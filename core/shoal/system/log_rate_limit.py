@@ -11,17 +11,20 @@ from typing import Final, Generic, TypeVar
 T = TypeVar("T")
 
 FREE: Final = 3
-"""How often a message may be logged before it is rate-limited."""
+"""How many times a message may be logged before it is rate-limited."""
 PAUSE_S_MIN: Final = 60.0
 PAUSE_S_MAX: Final = 86_400.0
 QUIET_S: Final = 600.0
 """A message that has not occurred for this long counts as new."""
 CALM_S: Final = 60.0
-"""The last suppressed message is logged after this delay, so that the log shows the final state after flapping."""
+"""Once a message has stopped repeating for this long, its last suppressed occurrence is logged.
+
+The log thus shows the final state after flapping.
+"""
 REMEMBERED_MAX: Final = 512
 
 _NUMBERS: Final = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
-"""Matches only standalone numbers, so that `board-1` and `board-2` remain different."""
+"""Matches only standalone numbers, so that messages about `board-1` and `board-2` are not treated as repeats."""
 
 
 @dataclass(slots=True)
@@ -34,9 +37,10 @@ class _Repeats(Generic[T]):
 
 
 class LogRateLimiter(Generic[T]):
-    """Suppresses repeated messages. Numbers are ignored, since ports, times and counts vary while a state lasts.
+    """Suppresses repeated log messages.
 
-    The first three are logged. After that the interval is one minute, and doubles up to a day.
+    Messages that differ only in numbers count as repeats, since ports, times and counts vary while a condition lasts.
+    The first three occurrences are logged. After that, the minimum interval is one minute, and doubles up to a day.
     """
 
     def __init__(self, now_s: Callable[[], float]) -> None:
@@ -44,9 +48,10 @@ class LogRateLimiter(Generic[T]):
         self._repeats: OrderedDict[str, _Repeats[T]] = OrderedDict()
 
     def count(self, line: str, record: T) -> int | None:
-        """How many similar messages were suppressed since one was logged, or None if this one is suppressed too.
+        """Register one occurrence of `line`, and return None if it should be suppressed.
 
-        `calm` returns `record` if this turns out to be the last suppressed message.
+        Otherwise return how many repeats were suppressed since the message was last logged. If `record` turns out to be
+        the last suppressed occurrence, `calm` returns it later.
         """
         now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
         repeats = self._repeats.pop(kind, None)
@@ -68,11 +73,14 @@ class LogRateLimiter(Generic[T]):
 
     @property
     def leaves_out(self) -> bool:
-        """Whether a message has been suppressed since a similar one was logged."""
+        """Whether any message has a suppressed occurrence that has not been reported yet."""
         return any(repeats.last is not None for repeats in self._repeats.values())
 
     def calm(self) -> list[tuple[T, int]]:
-        """For each kind of message that has stopped: the last suppressed one, and how many others were suppressed."""
+        """Return a pair for each suppressed message that has not recurred for `CALM_S`.
+
+        The pair is the last suppressed record and the number of other suppressed occurrences.
+        """
         found = []
         for repeats in self._repeats.values():
             if repeats.last is not None and self._now_s() - repeats.last_s >= CALM_S:

@@ -1,4 +1,4 @@
-"""Records which event loop a thread works for. The thread must never wait for that loop, or they may deadlock."""
+"""Records which event loop each thread serves. A thread that waits for the loop it serves may deadlock."""
 
 from __future__ import annotations
 
@@ -14,5 +14,5 @@ def work_for(loop: asyncio.AbstractEventLoop) -> None:
 
 
 def works_for(loop: asyncio.AbstractEventLoop) -> bool:
-    """Whether this thread works for the given loop."""
+    """Return whether this thread has called `work_for` with `loop`."""
     return getattr(_thread, "loop", None) is loop

@@ -1,7 +1,7 @@
-"""Gives files that root creates in another user's directory to that user.
+"""When root creates a file in another user's directory, these helpers make that user the file's owner.
 
-`sudo shoal tokens create` writes into the directory of a node that runs as its own user. That user must be
-able to read and reparent the files.
+For example, `sudo shoal tokens create` writes into the directory of a node that runs as its own user. That user must be
+able to read and replace the files.
 """
 
 from __future__ import annotations
@@ -15,12 +15,15 @@ from pathlib import Path
 from typing import Final
 
 UNSUPPORTED: Final = frozenset({errno.EPERM, errno.EACCES, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS})
-"""How FAT and network shares refuse a call that they do not support."""
+"""The errno values that FAT and network shares return for a call that they do not support."""
 
 
 @contextmanager
 def if_supported() -> Iterator[None]:
-    """Ignore that a file system has no owners or permissions, or that a container's root may not change them."""
+    """Suppress the errors that mean that owners or permissions cannot be changed here.
+
+    Some file systems have neither, and root in a container may lack the right to change them.
+    """
     try:
         yield
     except OSError as error:
@@ -29,10 +32,10 @@ def if_supported() -> Iterator[None]:
 
 
 def give_to_owner(descriptor: int, directory: Path) -> None:
-    """Give a new file or directory the owner and group of `directory`. It has an effect only when run as root.
+    """Give a new file or directory the owner and group of `directory`. Does nothing unless run as root.
 
-    A directory that root owns and another group can access belongs to a service in that group. The group then
-    gets the same permissions on the file as on the directory.
+    If `directory` is owned by root but has another group, a service in that group is assumed to use it. The group then
+    gets the same permissions on the new file as on `directory`.
     """
     if os.geteuid() != 0:
         return
@@ -61,7 +64,10 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
 
 
 def prepare_file(path: Path) -> None:
-    """Create an empty file and apply `give_to_owner`, before a library creates it with root as its owner."""
+    """When run as root, create `path` empty and give it to the owner of its directory.
+
+    Call this before a library opens the file, because the library would create it with root as the owner.
+    """
     if os.geteuid() != 0:
         return
     with suppress(FileExistsError):
@@ -73,7 +79,7 @@ def prepare_file(path: Path) -> None:
 
 
 def remedy(error: Exception) -> str:
-    """Advice for a permission error on another user's file; empty for any other error."""
+    """Return a `chown` hint if `error` is a permission error on a file, and otherwise an empty string."""
     if not isinstance(error, PermissionError) or error.filename is None:
         return ""
     file = Path(os.fsdecode(error.filename))

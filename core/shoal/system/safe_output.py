@@ -1,7 +1,7 @@
-"""Writes to stdout and stderr in such a way that their reader can neither stop nor block the process.
+"""Writes to stdout and stderr without letting a failed or stalled reader crash or block the process.
 
-A terminal may be closed, a disk may be full, and a pipe's reader may have exited or stalled. The output is
-then dropped, and the process continues.
+A terminal may be closed, a disk may be full, and a pipe's reader may have exited or stalled. The output is then
+dropped, and the process continues.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ def open_standard_files() -> None:
 
 
 def print_line(line: str, stream: TextIO | None = None) -> None:
-    """Print a line to `stream` (default: stderr). The line is dropped on an error, or after `PATIENCE_MS`."""
+    """Print a line to `stream` (default: stderr). Drop it if the stream fails or blocks for `PATIENCE_MS`."""
     target = sys.stderr if stream is None else stream
     if target is None:  # the file was closed before Python started
         return
@@ -42,7 +42,7 @@ def print_line(line: str, stream: TextIO | None = None) -> None:
 
 
 def _is_writable(stream: TextIO) -> bool:
-    """Whether the stream can be written without blocking, after waiting up to `PATIENCE_MS`."""
+    """Wait up to `PATIENCE_MS` for the stream to become writable, and return whether it did."""
     try:
         descriptor = stream.fileno()
     except OSError:
@@ -58,7 +58,10 @@ def print_ready(line: str) -> None:
 
 
 def forget_unprinted() -> None:
-    """Discard buffered output that cannot be written, so that it does not change the exit code. Call this last."""
+    """Flush stdout and stderr, and discard what cannot be written. Call this just before exiting.
+
+    Otherwise Python's own flush at exit would fail and change the exit code.
+    """
     for stream in (sys.stdout, sys.stderr):
         try:
             if stream is not None:
@@ -70,9 +73,9 @@ def forget_unprinted() -> None:
 
 
 class LogFiles:
-    """The files to which stdout and stderr are redirected, under the paths that they have when this is created.
+    """Remembers the paths of the files to which stdout and stderr are redirected, so as to reopen them.
 
-    From then on, lines are always appended at the end, even after a file has been truncated.
+    The constructor also puts the files in append mode, so that lines go to the end even after a file is truncated.
     """
 
     def __init__(self) -> None:
@@ -87,7 +90,10 @@ class LogFiles:
                     fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
 
     def reopen(self) -> str:
-        """Reopen each file by its path, and create it if it was moved. Returns an error message or "". Blocks."""
+        """Reopen each file by its path, creating a new file if the old one was moved away.
+
+        Returns an error message, or "" on success. Blocks.
+        """
         problem = ""
         for descriptor, path in self._paths.items():
             try:

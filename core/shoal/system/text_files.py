@@ -1,7 +1,7 @@
 """Reads text files saved by any editor or operating system.
 
-A byte-order mark is dropped and line endings are normalised. Encodings other than UTF-8 are refused with the
-line number and a remedy, because they could only be guessed, and a wrong guess would change names.
+A byte-order mark is dropped and line endings are normalised. A file that is not UTF-8 is refused, and the error gives
+the line number and a remedy. Other encodings could only be guessed, and a wrong guess would corrupt names.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def read_text(raw: bytes) -> str:
 
 
 def beginning_of_text(beginning: bytes) -> bytes:
-    """The start of a text file without its byte-order mark. Raises ValueError if it is not UTF-8 text."""
+    """Strip the byte-order mark from a file's first bytes. Raises ValueError if they are clearly not UTF-8."""
     for signature, advice in _NO_TEXT.items():
         if beginning.startswith(signature):
             raise ValueError(f"line 1 {advice}")
@@ -38,7 +38,10 @@ def beginning_of_text(beginning: bytes) -> bytes:
 
 
 def without_mark(beginning: bytes) -> bytes:
-    """The start of a possibly binary file without a UTF-8 byte-order mark. Raises ValueError for any other mark."""
+    """Strip a UTF-8 byte-order mark from the first bytes of a file, which may be binary.
+
+    Raises ValueError for a UTF-16 or UTF-32 mark.
+    """
     for mark, encoding in _OTHER_MARKS.items():
         if beginning.startswith(mark):
             raise ValueError(f"line 1 is {encoding}: save the file as UTF-8")
@@ -54,7 +57,10 @@ def not_utf8(error: UnicodeDecodeError) -> str:
 
 
 def foreign_character(character: str) -> str:
-    """A remark that names an invisible or easily confused character. It is empty for ASCII characters."""
+    """Return a hint that names a non-ASCII character, which may be invisible or look like another.
+
+    Returns "" for an ASCII character.
+    """
     if character.isascii():
         return ""
     name = unicodedata.name(character, "a character without a name").lower().replace("_", " ")

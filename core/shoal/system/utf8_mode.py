@@ -9,10 +9,11 @@ _VARIABLE = "PYTHONUTF8"
 
 
 def use_utf8() -> None:
-    """Restart this process in Python's UTF-8 mode if the locale has another encoding. Call this before anything else.
+    """Re-execute this process in Python's UTF-8 mode if the locale has another encoding. Call this first.
 
-    Otherwise file names, arguments, environment variables, the console and logs follow the locale. With ASCII,
-    `/srv/küche` cannot be opened, and with Latin-1 it is another directory. The process keeps its id and its files.
+    Otherwise file names, arguments, environment variables, the console and logs would use the locale's encoding. In an
+    ASCII locale, `/srv/küche` cannot be opened, and in a Latin-1 locale the name refers to a different directory. The
+    process keeps its PID and its open files.
     """
     if sys.getfilesystemencoding() == "utf-8" or os.environ.get(_VARIABLE) == "1":
         return

@@ -38,6 +38,6 @@ class FakeClock:
         self._epoch_us += round(ms * 1000)
 
     def set_wall(self, epoch_us: int, quality: Quality | None = None) -> None:
-        """Step the wall clock, as NTP, an operator or an empty battery does."""
+        """Set the wall clock to `epoch_us`, to simulate a jump caused by NTP, an operator or a dead battery."""
         self._epoch_us = epoch_us
         self.quality = self.quality if quality is None else quality

@@ -6,7 +6,7 @@ from shoal.testing.write_log import ROOT, Entry, Link, Mark, Rename, Resize, Syn
 
 Change = Link | Unlink | Rename
 Tree = dict[int, dict[str, int]]
-"""Names and nodes of every directory, by the directory's node."""
+"""Maps each directory's node (its inode number in the log) to its entries, as name -> node."""
 
 
 class DiskState:
@@ -35,7 +35,7 @@ class DiskState:
                 self._change(entry)
 
     def place(self, node: int) -> str:
-        """The node's latest path, relative to the root."""
+        """Return the most recent path of the file or directory `node`, relative to the root."""
         names: list[str] = []
         while node != ROOT:
             node, name = self._places[node]
@@ -87,7 +87,7 @@ def make(tree: Tree, change: Change) -> None:
 
 
 def put(content: bytearray, offset: int, data: bytes) -> None:
-    """Write `data` at `offset`, with zeros before it where the content was shorter."""
+    """Write `data` into `content` at `offset`. A gap between the old end and `offset` is filled with zeros."""
     if len(content) < offset:
         content.extend(bytes(offset - len(content)))
     content[offset : offset + len(data)] = data
@@ -100,5 +100,5 @@ def resize(content: bytearray, size: int) -> None:
 
 
 def _directories(change: Change) -> tuple[int, ...]:
-    """The directories whose sync makes the change durable. A move between two is one transaction of both."""
+    """Return the directories whose sync makes `change` durable. For a rename, syncing either one is enough."""
     return (change.parent, change.to_parent) if isinstance(change, Rename) else (change.parent,)

@@ -15,7 +15,11 @@ from shoal.testing.disk_state import put, resize
 from shoal.testing.write_log import SECTOR, Resize, Write
 
 Fate = Literal["lost", "kept", "prefix", "writes", "sectors"]
-"""What survives: nothing, everything, a prefix and then a torn write, or each write or sector independently."""
+"""Which of a file's unsynced writes survive a power cut.
+
+"lost": none. "kept": all. "prefix": the first few, and part of the next. "writes" and "sectors": a random subset of the
+writes or of their sectors.
+"""
 
 FATES: Final[tuple[Fate, ...]] = ("lost", "kept", "prefix", "writes", "sectors")
 _WHOLE: Final = -1
@@ -39,7 +43,7 @@ def surviving_changes(fate: Fate, count: int, rng: random.Random) -> list[bool]:
 def surviving_bytes(
     durable: bytearray, waiting: Sequence[Write | Resize], fate: Fate, rng: random.Random
 ) -> tuple[bytearray, int]:
-    """A file's bytes after the cut, and how many of its unsynced operations survived at least in part."""
+    """Return a file's bytes after the power cut, and how many unsynced operations at least partly survived."""
     if fate == "lost":
         return durable, 0
     masks, sizes_kept = _choose(durable, waiting, fate, rng)
@@ -49,9 +53,10 @@ def surviving_bytes(
 def _choose(
     durable: bytearray, waiting: Sequence[Write | Resize], fate: Fate, rng: random.Random
 ) -> tuple[list[int], int]:
-    """Which sectors of each write reached the disk (a mask), and how many changes of the size did.
+    """Return a bit mask of the surviving sectors for each write, and the number of surviving size changes.
 
-    Sizes are metadata, which a file system journals. They survive in order, but independently of the data.
+    A file's size is metadata, which the file system journals. Size changes therefore survive in order, but
+    independently of the data.
     """
     count = len(waiting)
     if fate == "kept":
@@ -86,7 +91,10 @@ def _size_changes(durable: bytearray, waiting: Sequence[Write | Resize]) -> int:
 def _rebuild(
     durable: bytearray, waiting: Sequence[Write | Resize], masks: Sequence[int], sizes_kept: int
 ) -> bytearray:
-    """Apply what survived. Data beyond the surviving size is gone; a size without its data reads as zeros."""
+    """Apply the surviving operations to a copy of `durable`, and return the copy.
+
+    Data beyond the surviving file size is dropped. A range whose data was lost within that size reads as zeros.
+    """
     content = bytearray(durable)
     cached = size = len(durable)
     ceiling: int | None = None
@@ -100,7 +108,7 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # The truncation was lost: data in blocks allocated after it belongs to no file.
+            # The truncation was lost, so blocks that were allocated after the truncation belong to no file.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

@@ -19,11 +19,11 @@ CALLS: Final = ("create", "allocate", "write", "sync_data", "sync_dir", "replace
 
 
 class DiskFaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The faults of a disk. By default there are none.
+    """The faults to inject into a disk. By default there are none.
 
-    Each sync takes `sync_delay_ms` longer. The first sync after `stall` changes also hangs for `stall_ms`.
-    `fails` maps calls to the error that they raise. A `full` disk has no free bytes and no space for a new
-    file or segment, but space that is already allocated can be written, as on ext4.
+    Each sync takes `sync_delay_ms` longer. Changing `stall` to a new number makes the next sync also hang for
+    `stall_ms`. `fails` maps call names to the errors that they raise. A `full` disk reports no free bytes and has no
+    space for a new file or segment. Space that is already allocated can still be written, as on ext4.
     """
 
     sync_delay_ms: float = 0
@@ -146,7 +146,7 @@ class FaultFile:
         return self._faults
 
     def tell(self, faults: DiskFaults) -> None:
-        """Replace the file atomically."""
+        """Write `faults` to the file, replacing its contents atomically."""
         partial = self._path.with_suffix(".new")
         partial.write_bytes(msgspec.json.encode(faults))
         partial.replace(self._path)

@@ -20,14 +20,14 @@ Kind = Literal["append", "read", "read_all", "delete", "subscribe", "pull", "ack
 Consistency = Literal["local", "leader", "linearizable"]
 
 DRAIN = "drain"
-"""The client that drains the subscription after all faults are healed."""
+"""The name of the client that drains the subscription after all faults are healed."""
 
 CONFLICT = "wrong-expected-version"
-"""The `error` of an append whose response reported the stream's version."""
+"""The value of `Operation.error` for an append that was refused with a version conflict."""
 
 
 class Placed(msgspec.Struct, frozen=True):
-    """An event with its version and position, which are -1 and 0 if unknown."""
+    """An event with its version (-1 if unknown) and its position (0 if unknown)."""
 
     stream_id: str
     event_id: str
@@ -39,11 +39,14 @@ class Placed(msgspec.Struct, frozen=True):
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One call and its response.
 
-    `events` are those that an append sent (with positions once acknowledged), that a read or pull returned, or
-    that an ack settles. `version` is the stream's version reported by an append, a read or a conflict, and
-    None if none was reported. `position` is that of an append's last event, or the head reported by
-    `read_all`. `after` is where a read began: the first version for `read`, and the position before the first
-    event for `read_all`.
+    `events` are the events that an append sent, a read or pull returned, or an ack settled. An append's events have
+    positions once they are acknowledged.
+
+    `version` is the stream version that an append, a read or a conflict reported, or None. `position` is the position
+    of an append's last event, or the head that `read_all` reported.
+
+    `after` is where a read began. For `read` it is the first version, and for `read_all` the position before the first
+    event.
     """
 
     number: int
@@ -69,7 +72,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def conflict(self) -> bool:
-        """Whether this is an append that was refused with a version conflict, and the response reported the version."""
+        """Whether this append was refused with a version conflict that reported the stream's actual version."""
         return self.error == CONFLICT and self.version is not None and self.completed_us is not None
 
     def __str__(self) -> str:
@@ -100,7 +103,7 @@ class Sent:
 
 
 class History:
-    """The operations, the store's final events in the order read, and lookups derived from both."""
+    """A test run's operations, the events that the store held at the end (in read order), and indexes of both."""
 
     def __init__(self, operations: Iterable[Operation], final: Iterable[Placed]) -> None:
         self.operations = sorted(operations, key=lambda operation: (operation.invoked_us, operation.number))
@@ -143,7 +146,7 @@ class History:
 
     @cached_property
     def deletes(self) -> dict[str, list[Operation]]:
-        """By stream, the deletions that were or may have been applied."""
+        """Maps each stream id to the delete operations that were, or may have been, applied to it."""
         found: defaultdict[str, list[Operation]] = defaultdict(list)
         for operation in self.operations:
             if operation.kind == "delete" and operation.outcome != "not-applied":
@@ -151,7 +154,7 @@ class History:
         return dict(found)
 
     def may_be_deleted(self, event: Placed) -> bool:
-        """Whether a deletion of its stream may have come after the append of `event`."""
+        """Return whether the stream of `event` may have been deleted after `event` was appended."""
         sent = self.sent.get(event.event_id)
         begun_us = 0 if sent is None else sent.first.invoked_us
         return any(

@@ -1,9 +1,9 @@
 """Consistency checkers for a `History`. Each returns one sentence per violation, naming the operations involved.
 
-Linearizability requires some order that respects real time (Herlihy and Wing, 1990). The store is a single
-log whose positions are that order, so no search is needed. An event's linearization point is its position,
-and a read or conflict that reported a head comes directly after that head. An operation that completed before
-another began must not have a later point.
+Linearizability requires a total order of operations that respects real time (Herlihy and Wing, 1990). The store is a
+single log whose positions give that order, so no search is needed. An event's linearization point is its position. A
+read or conflict that reported a head is ordered directly after that head. If operation A completed before operation B
+began, A's point must not be later than B's.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def check(history: History) -> list[str]:
 
 
 def check_kept(history: History) -> list[str]:
-    """Check that every acknowledged event is stored unchanged, at the place that was acknowledged."""
+    """Check that every acknowledged event is stored unchanged, at its acknowledged version and position."""
     found = []
     for operation in history.appends:
         if not operation.applied:
@@ -151,7 +151,10 @@ def check_reads(history: History) -> list[str]:
 
 
 def check_linearizable(history: History) -> list[str]:
-    """Check that linearizable reads and conflicts saw every earlier completed operation and no later one."""
+    """Check that linearizable reads and version conflicts respect real time.
+
+    Each must reflect every operation that completed before it began, and none that began after it completed.
+    """
     points = [*_events(history), *_observations(history)]
     found = [
         f"{point.operation} reported a head that the store never had: {point.reported}"
@@ -169,9 +172,10 @@ def check_linearizable(history: History) -> list[str]:
 
 
 def check_deliveries(history: History) -> list[str]:
-    """Check that delivered events exist and, after draining, that none was missed or redelivered once settled.
+    """Check that every delivered event exists in the store.
 
-    While nodes fail, an event may arrive twice, because a deposed leader delivers until it learns of its
+    If the subscription was drained, also check that no event was missed, and that the drain received no event that was
+    already acknowledged. Duplicates during faults are allowed, because a deposed leader delivers until it learns of its
     successor.
     """
     pulls = [each for each in history.operations if each.kind == "pull" and each.applied]
@@ -210,7 +214,10 @@ def _came_again(history: History, drained: list[Operation]) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class _Point:
-    """An operation's possible linearization points: 2 * position for an event, and odd numbers between events."""
+    """The range, `low` to `high`, in which an operation's linearization point may lie.
+
+    The event at position p has the point 2 * p. Odd numbers stand for the gaps between events.
+    """
 
     operation: Operation
     low: int
@@ -248,17 +255,18 @@ def _observations(history: History) -> Iterator[_Point]:
             low = 1 if last is None else last.position * 2 + 1
             high = math.inf if following is None else following.position * 2 - 1
             if last is None and operation.version != NO_STREAM:
-                high = 0  # a version that is not there
+                high = 0  # the reported version is not in the store
             reported = f"version {operation.version} of {operation.stream_id}"
             yield _Point(operation, low, high, operation.invoked_us, done_us, reported)
 
 
 def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]:
-    """Yield pairs in which the first completed before the second began, but cannot be ordered before it.
+    """Yield each pair (a, b) in which a completed before b began, but a cannot be ordered before b.
 
-    Each point gets the earliest place that real time allows. If all fit, an order exists. This takes O(n log n).
+    Each operation is assigned the earliest linearization point that real time allows. If every assigned point is within
+    its operation's range, a valid order exists. This takes O(n log n).
     """
-    # A heap by completion time. Each item has the assigned place and the point that forced it.
+    # A heap ordered by completion time. Each item includes its assigned place and the `_Point` that forced that place.
     running: list[tuple[float, int, int, _Point]] = []
     reached, by = 0, None
     for number, point in enumerate(sorted(points, key=lambda point: point.invoked_us)):
@@ -274,7 +282,7 @@ def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]
 
 
 def _gaps(history: History) -> Iterator[str]:
-    """The missing positions that events of deleted streams cannot explain."""
+    """Yield a violation for each missing position that the deletion of a stream cannot explain."""
     if not history.final:
         return
     gone = {
@@ -296,7 +304,7 @@ def _gaps(history: History) -> Iterator[str]:
 
 
 def _range(history: History, operation: Operation) -> Iterator[Placed]:
-    """The stored events from the start of the read to the head that it reported."""
+    """Return the stored events between the read's starting point and the head that the read reported."""
     if operation.kind == "read":
         stream = history.streams.get(operation.stream_id, {})
         head = -1 if operation.version is None else operation.version

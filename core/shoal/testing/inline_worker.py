@@ -14,7 +14,7 @@ class InlineWorker:
         self._loop = loop
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """Run a job and schedule `done` with its outcome. Without `done`, an error is raised here."""
+        """Run `job` now and schedule `done` with its result or exception. If `done` is None, errors propagate."""
         try:
             result = job()
         except BaseException as error:

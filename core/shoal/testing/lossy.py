@@ -12,7 +12,7 @@ T = TypeVar("T")
 
 
 class LossyLink:
-    """A link between a client and a store. Each of the three faults has the probability `loss`, drawn from `rng`."""
+    """A link that loses calls, duplicates calls and loses responses, each with the probability `loss`."""
 
     def __init__(self, rng: random.Random, loss: float) -> None:
         self._rng = rng

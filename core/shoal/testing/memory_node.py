@@ -1,4 +1,4 @@
-"""A node with in-memory stores that the HTTP server can serve."""
+"""A fake node with in-memory stores, for use behind the HTTP server."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from shoal.types import Limits
 
 
 class MemoryFeatureLevel:
-    """An in-memory node's feature level. A test can set what is `confirmed` and which nodes are in `waits_for`."""
+    """The feature level of a `MemoryNode`. A test can set `confirmed` and `waits_for` directly."""
 
     def __init__(self) -> None:
         self.confirmed = LATEST_LEVEL
         self.waits_for: list[str] = []
 
     def status(self) -> LevelStatus:
-        """Returns the confirmed level, and what the latest level would change."""
+        """Return the confirmed level, and the changes that upgrading to the latest level would bring."""
         changes = changes_between(self.confirmed, LATEST_LEVEL)
         return LevelStatus(self.confirmed, LATEST_LEVEL, changes, self.waits_for)
 
@@ -51,7 +51,7 @@ class MemoryNode:
             raise NotFound(f"there is no store {name!r}", store=name) from None
 
     async def await_store(self, name: str) -> None:
-        """There is nothing to wait for, because all stores are local."""
+        """Return at once, because all stores are local."""
 
     async def create_store(self, name: str) -> MemoryStore:
         """Return the named store, and create it if it does not exist."""

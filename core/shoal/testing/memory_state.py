@@ -51,7 +51,7 @@ from shoal.types import (
 
 
 class Memory:
-    """The rows and heads, and the state machine's view of them."""
+    """An in-memory store's event rows and stream heads, with the lookups that the state machine needs."""
 
     def __init__(self, name: str, clock: Clock) -> None:
         self.name = name
@@ -93,7 +93,7 @@ class Memory:
         return max((version for name, version in self.saved if name == document_id), default=0)
 
     def require(self, history: str | None, position: int, pointer: str = "after") -> None:
-        """Raises OtherHistory, and InvalidRequest for a position after the head."""
+        """Raise OtherHistory if `history` is not this store's, and InvalidRequest if `position` is past the head."""
         if history and history != self.history:
             raise OtherHistory(history, self.history)
         check_reached(position, self.state.position, pointer)
@@ -144,19 +144,19 @@ class Memory:
         return decision.result
 
     def removable(self, stream_id: str, end: int) -> tuple[list[Row], Removed]:
-        """The readable events of a stream before version `end`, and the summary of their types and tags."""
+        """Return a stream's readable rows before version `end`, and a summary of their types and tags."""
         rows = [row for row in self.readable() if row[STREAM_ID] == stream_id and row[VERSION] < end]
         tags = {tag: row[POSITION] for row in rows if row[TAGS] is not None for tag in decode_tags(row[TAGS])}
         last = rows[-1][POSITION] if rows else 0
         return rows, Removed(last, {row[EVENT_TYPE]: row[POSITION] for row in rows}, tags)
 
     def covering(self, stream_id: str, last: int) -> Snapshot | None:
-        """The latest snapshot of at most version `last`."""
+        """Return the stream's latest snapshot at or before version `last`, or None."""
         versions = [version for name, version in self.saved if name == stream_id and version <= last]
         return self.saved[stream_id, max(versions)] if versions else None
 
     def forget(self, stream_id: str, version: int | None) -> None:
-        """Remove one snapshot of a stream, or all."""
+        """Remove the stream's snapshot at `version`, or all its snapshots if `version` is None."""
         for key in [key for key in self.saved if key[0] == stream_id and version in (None, key[1])]:
             del self.saved[key]
 

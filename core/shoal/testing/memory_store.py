@@ -384,7 +384,10 @@ class MemoryRetention(Retention):
         await self._memory.run(RemoveRetention(self._memory.name, name))
 
     def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
-        """Evaluate the limits on count and bytes. Age is ignored, because a fake clock is never synchronised."""
+        """Compute what the policy's count and byte limits would remove.
+
+        The age limit is ignored, because a fake clock is never synchronised.
+        """
         matches, streams, events, size = compile_wildcard(policy.pattern), 0, 0, 0
         for name, head in self._memory.heads.items():
             sizes = [
@@ -432,7 +435,7 @@ class MemoryStore:
 
     @property
     def history(self) -> str:
-        """The id of the history that the store's positions belong to."""
+        """The id of the store's history. Positions are comparable only within one history."""
         return self._memory.history
 
     @history.setter
@@ -440,7 +443,7 @@ class MemoryStore:
         self._memory.history = history
 
     async def require_history(self, history: str) -> None:
-        """Raises OtherHistory if positions from the given history do not apply to this store."""
+        """Raise OtherHistory if `history` is not this store's history id."""
         self._memory.require(history, 0)
 
     async def require_reached(self, position: int, pointer: str) -> None:
@@ -457,7 +460,7 @@ class MemoryStore:
             raise Timeout(f"position {position} did not come within {timeout_ms} ms") from None
 
     async def read_barrier(self, consistency: Consistency | None) -> None:
-        """There is nothing to wait for, because reads are always up to date."""
+        """Return at once, because reads are always up to date."""
 
     async def aggregate(
         self,

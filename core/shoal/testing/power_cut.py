@@ -1,7 +1,7 @@
-"""`PowerCutDisk`: a directory whose every write, by the journal or by SQLite, goes into one log.
+"""`PowerCutDisk`: a directory in which all writes by the journal and by SQLite are recorded in one log.
 
-Both write to real files, in memory if possible (`scratch_root`), so a workload
-runs at full speed. Nothing is really synced. docs/design/testing.md says what the modelled disk promises.
+The writes go to real files, on a RAM disk if possible (see `scratch_root`), so a workload runs at full speed. Syncs are
+only recorded, not performed. docs/design/testing.md describes the guarantees of the modelled disk.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class RecordingFiles:
             self._recorder.write(self._open[fd], offset, data)
 
     def allocate(self, fd: int, size: int) -> None:
-        """Grow with zeros, as fallocate does, and record the new size."""
+        """Extend the file with zeros, as fallocate does, and record the new size."""
         with self._recorder.lock:
             self._real.allocate(fd, size)
             node = self._open[fd]
@@ -137,16 +137,19 @@ class PowerCutDisk:
 
     @property
     def log(self) -> WriteLog:
-        """Everything done so far, in order."""
+        """The log of all file operations so far, in order."""
         return self._recorder.log
 
     def mark(self, value: object) -> None:
-        """Append `value` to the log as a mark."""
+        """Append `value` to the log as a `Mark`, for example to note an acknowledgement."""
         with self._recorder.lock:
             self._recorder.mark(value)
 
     def unrecorded(self) -> list[str]:
-        """The files that differ from the log, because something bypassed the recording. `-shm` files are ignored."""
+        """Return the files whose contents differ from the log, which means that a write bypassed the recording.
+
+        SQLite's `-shm` files are ignored.
+        """
         logged = dict(self._recorder.files())
         actual = {
             path: path.read_bytes()

@@ -1,6 +1,6 @@
-"""The directories that a power cut may leave behind, built from a `WriteLog`.
+"""Builds images from a `WriteLog`. An image is a directory as a power cut might have left it.
 
-An image contains everything synced before the cut, and its seed decides which unsynced changes survive. The
+An image contains everything that was synced before the cut, and its seed decides which unsynced changes survive. The
 files of the previous image are overwritten in place, which allows thousands of images per second.
 """
 
@@ -21,7 +21,7 @@ from shoal.testing.write_log import ROOT, Entry, Write, WriteLog
 
 
 class Decision(NamedTuple):
-    """How many unsynced changes survived (`kept` of `total`) in a file, or in a directory if the size is None."""
+    """Records that `kept` of the `total` unsynced changes to `path` survived. `size` is None for a directory."""
 
     path: str
     fate: Fate
@@ -32,7 +32,7 @@ class Decision(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A directory at `path` in its state after a power cut. `marks` are those recorded before the cut."""
+    """A directory at `path` as a power cut left it. `marks` are the log's marks from before the cut."""
 
     path: Path
     cut: int
@@ -51,9 +51,9 @@ class Image:
 
 
 def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image]:
-    """Build `count` images in `target`, one after another, at cuts spread over the whole log.
+    """Yield `count` images, each built in `target`, for power cuts spread over the whole log.
 
-    Each image exists until the next is requested, and the caller must have closed its files by then.
+    Each image overwrites the previous one, so close an image's files before requesting the next image.
     """
     cuts = log.cuts()
     rng = random.Random(seed)  # noqa: S311 - must be reproducible
@@ -67,7 +67,7 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
 
 
 def build_image(log: WriteLog, target: Path, cut: int, seed: int) -> Image:
-    """Build the image for one cut and one image seed (`Image.seed`)."""
+    """Build the image for a power cut after `cut` log entries. `seed` is the value of `Image.seed`."""
     state = DiskState()
     for entry in log.entries[:cut]:
         state.advance(entry)

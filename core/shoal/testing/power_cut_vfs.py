@@ -28,7 +28,7 @@ class RecordingVFS(apsw.VFS):
         super().__init__(self.name, "")
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:  # noqa: N802
-        """Open through the default VFS, and record a new file."""
+        """Open a file through the default VFS, and record its creation if it is new."""
         if name is None:
             return apsw.VFSFile("", name, flags)
         path = Path(name if isinstance(name, str) else name.filename())
@@ -41,7 +41,7 @@ class RecordingVFS(apsw.VFS):
             return opened
 
     def xDelete(self, filename: str, syncdir: bool) -> None:  # noqa: N802, FBT001
-        """Delete and, where SQLite asks for it, sync the directory."""
+        """Delete a file and record the deletion. Also record a directory sync if SQLite asks for one."""
         path = Path(filename)
         with self._recorder.lock:
             super().xDelete(filename, syncdir)
@@ -50,7 +50,7 @@ class RecordingVFS(apsw.VFS):
                 self._recorder.sync_dir(path.parent)
 
     def xSleep(self, microseconds: int) -> int:  # noqa: N802
-        """Return at once, because with a single thread no other connection can release its lock meanwhile."""
+        """Return without sleeping. With a single thread, no other connection could release its lock meanwhile."""
         return microseconds
 
 
@@ -62,25 +62,28 @@ class RecordingFile(apsw.VFSFile):
         super().__init__("", name, flags)
 
     def bind(self, node: int, directory: Path | None) -> None:
-        """Set the file's node in the log, and the directory that its first sync also makes durable."""
+        """Set the file's node id in the write log. The file's first sync also syncs `directory`, if given."""
         self._node = node
         self._directory = directory
 
     def xLock(self, level: int) -> None:  # noqa: N802
-        """Lock like the default VFS. The last reader to close cannot lock; SQLite tolerates that, but apsw raises."""
+        """Lock as the default VFS does, but report an I/O error as "busy".
+
+        The last reader to close cannot take the lock. SQLite tolerates that failure, but apsw would raise it.
+        """
         try:
             super().xLock(level)
         except apsw.IOError as error:
             raise apsw.BusyError(str(error)) from error
 
     def xWrite(self, data: bytes, offset: int) -> None:  # noqa: N802
-        """Write and record."""
+        """Write to the file, and record the write in the log."""
         with self._recorder.lock:
             super().xWrite(data, offset)
             self._recorder.write(self._node, offset, bytes(data))
 
     def xTruncate(self, newsize: int) -> None:  # noqa: N802
-        """Truncate and record."""
+        """Truncate the file, and record the new size in the log."""
         with self._recorder.lock:
             super().xTruncate(newsize)
             self._recorder.resize(self._node, newsize)
@@ -94,7 +97,7 @@ class RecordingFile(apsw.VFSFile):
                 self._directory = None
 
     def xFileControl(self, op: int, ptr: int) -> bool:  # noqa: N802
-        """Behave like the default VFS, but ignore size hints, which would change the size without a record."""
+        """Behave like the default VFS, but ignore size hints, which would resize the file without a log entry."""
         if op == apsw.SQLITE_FCNTL_SIZE_HINT:
             return True
         return super().xFileControl(op, ptr)

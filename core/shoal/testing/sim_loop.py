@@ -1,8 +1,8 @@
 """An event loop with virtual time. It jumps to the next due callback, so a simulated minute takes milliseconds.
 
-The tasks, timers and callbacks of a simulated process refer to it in their context. The process can
-therefore be killed at any point (none of them runs again) or paused (they run later). Nothing waits for real
-time or I/O, and `Stuck` is raised when nothing is left to run.
+A context variable ties each task, timer and callback to a simulated process. A process can therefore be killed or
+paused at any point: its callbacks are then dropped or held back. Nothing waits for real time or I/O, and `Stuck` is
+raised when nothing is left to run.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from typing import Any, Final
 from unittest import mock
 
 TURNS_MAX: Final = 200_000
-"""More callbacks than this without time advancing count as an infinite loop."""
+"""If more callbacks than this run while time stands still, the simulation assumes an infinite loop."""
 LATE_S: Final = 0.0005
-"""The maximum delay of a timer. Like a real timer, it never fires early."""
+"""The most by which a timer fires late. Like a real timer, a simulated one never fires early."""
 START_S: Final = 1_000.0
 
 _process: ContextVar[SimProcess | None] = ContextVar("life", default=None)
@@ -63,11 +63,11 @@ class SimLoop(asyncio.BaseEventLoop):
     # -- time ------------------------------------------------------------------------------------
 
     def time(self) -> float:
-        """Simulated seconds."""
+        """Return the simulated time in seconds."""
         return self._now_s
 
     def thread_time(self) -> float:
-        """The simulated time in seconds, as seen by the currently running thread."""
+        """Return the simulated time in seconds, plus the time that the current worker job has spent so far."""
         return self._now_s + self.spent_s
 
     # -- processes -------------------------------------------------------------------------------
@@ -118,7 +118,7 @@ class SimLoop(asyncio.BaseEventLoop):
     def call_at(  # type: ignore[override]  # less precise about arguments than typeshed
         self, when: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """Schedule a callback, with a small extra delay determined by the seed."""
+        """Schedule a callback at `when`, plus a random delay of up to `LATE_S`."""
         when = max(when, self._now_s) + self._rng.random() * LATE_S
         handle = asyncio.TimerHandle(when, callback, args, self, context)
         self._number += 1
@@ -180,7 +180,7 @@ def _process_of(handle: asyncio.Handle) -> SimProcess | None:
 
 @contextmanager
 def virtual_time(loop: SimLoop) -> Iterator[None]:
-    """Make code that measures durations use the loop's virtual time."""
+    """Patch the clocks of the `time` module to return the loop's virtual time within this block."""
 
     def seconds() -> float:
         return loop.thread_time()

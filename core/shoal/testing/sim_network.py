@@ -1,9 +1,9 @@
 """A simulated network. As in the real transport, each node dials every other and sends on its outgoing connections.
 
-A link is a pair of TCP connections, one for control and one for bulk data. Each delivers in order and exactly
-once while it is up. When it breaks, a suffix of the frames in flight is lost, and the rest may arrive after
-frames of the next connection. `repeats` and `drops` make the network worse than TCP, which the Raft core must
-also tolerate.
+A link is a pair of TCP connections, one for control and one for bulk data. Each connection delivers in order and
+exactly once while it is up. When a link breaks, the last few frames in flight are lost. The earlier ones may arrive
+after frames of the next connection. `repeats` and `drops` duplicate and drop frames, which TCP never does but the Raft
+core must also tolerate.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from shoal.testing.sim_loop import SimLoop, SimProcess
 
 PATIENCE_S = 3.0
-"""How long a link may be silent before its owner considers it broken."""
+"""How long a link may be silent before the node that dialled it considers it broken."""
 BULK_BYTES_S = 10e6
 
 
@@ -72,7 +72,7 @@ class SimNetwork:
     # -- what nodes do ---------------------------------------------------------------------------
 
     def send(self, process: SimProcess, peer: str, frame: bytes, *, bulk: bool) -> bool:
-        """Send a frame on the given process's link. Returns False if it has none."""
+        """Send a frame from `process` to `peer`. Returns False if no link between them is up."""
         link = self._links.get((process.name, peer))
         if link is None or link.process is not process or not link.up or process.dead:
             return False
@@ -88,7 +88,7 @@ class SimNetwork:
         return True
 
     def rest_s(self) -> float:
-        """The latency of one frame."""
+        """Return a random latency for one frame, in seconds."""
         low, high = self.delay_s
         return self._rng.uniform(low, high) + (
             self._rng.random() * 0.2 if self._rng.random() < self.slow else 0
@@ -168,7 +168,8 @@ class SimNetwork:
         if cut or self._rng.random() < 0.5:
             return
         if peer_process is None:
-            if self._rng.random() < 0.5:  # otherwise the machine itself is off
+            # In the other half of the cases, the peer's machine is off and silent.
+            if self._rng.random() < 0.5:
                 self._in_process(process, host.gone, name[1])
         elif not peer_process.stopped:
             self._links[name] = _Link(process, peer_process)

@@ -1,7 +1,7 @@
 """A complete simulated node, which can lose power, be paused, and have a faulty disk or a wrong clock.
 
-Its disk is a `PowerCutDisk`: the real journal and SQLite work on real files in memory. At a power cut, the
-seed decides which unsynced data survives (docs/design/testing.md), and the node restarts on the result.
+The node's disk is a `PowerCutDisk`, so the real journal and SQLite work on real files in memory. At a power cut, the
+seed decides which unsynced data survives (docs/design/testing.md). The node then restarts from the surviving files.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from shoal.testing.sim_worker import SimWorker
 from shoal.testing.write_log import WriteLog
 
 CUT_WITHIN = ("journal", "writer")
-"""The threads whose jobs a power cut may interrupt, because nothing reads their writes before the job ends."""
+"""The workers whose jobs a power cut may interrupt midway. Nothing reads such a job's writes before it ends."""
 
 
 class SimClock:
-    """One board's clock. `wall_us` is the offset of its wall clock, and `rate` the speed of its oscillator."""
+    """One board's clock. The wall clock is off by `wall_us`, and the monotonic clock drifts slightly."""
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
         self._loop = loop
@@ -65,13 +65,13 @@ class SimClock:
 
 
 class _NodeDependencies(Dependencies):
-    """The given dependencies, and the `node` once it has been created."""
+    """`Dependencies` with a `node` attribute, in which the node registers itself when it is constructed."""
 
     node: _Kept | None = None
 
 
 class _Kept(Node):
-    """A node that is accessible before it has finished opening."""
+    """A node that registers itself in its dependencies, so that it can be closed even while still opening."""
 
     def __init__(self, config: Config, means: Dependencies) -> None:
         super().__init__(config, means)
@@ -84,9 +84,10 @@ class _Kept(Node):
 
 
 class SimNode:
-    """One node across all its restarts. `node` is set while the node is open.
+    """One simulated node across all its restarts. The `node` attribute is set while the node is open.
 
-    Each run has its own directory. If `config` gives a store another directory, only the name is used.
+    Each run has its own directory. If `config` gives a store a separate `data_dir`, a subdirectory with the same base
+    name is used instead.
     """
 
     def __init__(
@@ -113,9 +114,9 @@ class SimNode:
         """Called each time the node has opened."""
         self.restarts = 0
         self.notices_breaks = rng.random() < 0.5
-        """Whether the Raft core is notified of broken connections. It must also work without that."""
+        """Whether the Raft core is notified of broken connections. The core must also work without these notices."""
         self.failure: BaseException | None = None
-        """The error with which the last process exited by itself."""
+        """The error that made the most recent process exit, if it failed rather than being stopped."""
         self._loop = loop
         self._network = network
         self._config = config
@@ -151,7 +152,7 @@ class SimNode:
         return self._place / str(self.restarts)
 
     def start(self) -> None:
-        """Start the process. It is usable once `node` is set, and `failure` is set if it could not start."""
+        """Start the process. `node` is set once the node is usable, and `failure` is set if it cannot start."""
         process = self.process = SimProcess(self.name)
         self.opening, self.failure = True, None
         self._disk = PowerCutDisk(self._directory())
@@ -254,7 +255,7 @@ class SimNode:
         shutil.rmtree(old)
 
     def _left(self, entries: list[Any]) -> list[Any]:
-        """The log without the last writes of the jobs that were in progress."""
+        """Return `entries` without a random suffix of the writes of each job that the power cut interrupts."""
         left: list[Any] = list(entries)
         for name in CUT_WITHIN:
             worker = self._workers.get(name)
@@ -264,13 +265,13 @@ class SimNode:
         return [entry for entry in left if entry is not None]
 
     async def stop(self) -> None:
-        """Shut down gracefully: transfer leadership, respond and commit. Await this in the node's own process."""
+        """Shut down gracefully: transfer leadership and close the node. Await this in the node's `SimProcess`."""
         if self.node is not None:
             await self.node.driver.hand_over(2.0)
             await self.node.close()
 
     def closed(self) -> None:
-        """Call this after `stop`, so that the next process starts with the current files."""
+        """End the process after `stop`, and copy its files to the directory of the next run."""
         if self.process is not None:
             self._loop.kill(self.process)
         old = self._directory()
@@ -288,7 +289,7 @@ class SimNode:
         if self._disk is not None:
             self._disk.files.close_all()
             self._disk.close()
-        # Keep a reference, so that garbage collection does not run this process's cleanup during a later one.
+        # Keep a reference, so that the dead process's finalizers do not run in the middle of a later process.
         self._dead_processes.append((self.process, self._dependencies, self._workers))
         self.process = self.node = self._disk = self._dependencies = None
         self.opening = False

@@ -1,4 +1,4 @@
-"""Simulated threads. A job runs atomically when its thread is free, and completes after its simulated disk time."""
+"""Simulated worker threads. A job runs atomically, and its result is delivered after its simulated disk time."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ JOB_S_MAX: Final = 0.0003
 
 
 class SimWorker:
-    """A worker with `threads` simulated threads. `written` gives the current length of the disk's write log.
+    """A worker with `threads` simulated threads. `written` returns the current length of the disk's write log.
 
-    `running` holds the range of the log that each unfinished job wrote. A power cut keeps only part of that
-    range.
+    `running` maps each unfinished job to the range of log entries that the job wrote. A power cut keeps only a prefix
+    of that range.
     """
 
     def __init__(

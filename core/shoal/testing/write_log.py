@@ -1,9 +1,11 @@
-"""An ordered log of all operations on a directory, from which its possible states after a power cut are built.
+"""An ordered log of all operations on a directory, used to build the states that a power cut may leave.
 
-A file is a node, like an inode: its contents and its names are separate. `sync` makes a node's contents and
-size durable, and `sync_dir` a directory's names. Writes are recorded as the whole sectors that they left in
-the page cache, because a disk writes a sector atomically. A recovered sector is thus one of its past
-versions, and never contains a write without the earlier writes to the same sector.
+In this module a "node" is a file or directory, like an inode: its contents are separate from its names. `sync` makes a
+file's contents and size durable, and `sync_dir` makes a directory's entries durable.
+
+A disk writes each sector atomically, so a write is recorded as the whole sectors that it touched, as they then were in
+the page cache. After a power cut, each sector therefore equals one of its past versions. A sector that contains a write
+also contains all earlier writes to that sector.
 """
 
 from __future__ import annotations
@@ -16,11 +18,11 @@ from typing import Final, NamedTuple
 
 SECTOR: Final = 512
 ROOT: Final = 0
-"""The node of the recorded directory itself; it is always there."""
+"""The node id of the recorded directory itself, which always exists."""
 
 
 class Link(NamedTuple):
-    """A new name for a new file or directory."""
+    """The creation of a file or directory as `name` in the directory `parent`."""
 
     parent: int
     name: str
@@ -46,7 +48,7 @@ class Rename(NamedTuple):
 
 
 class Write(NamedTuple):
-    """A write: the whole sectors from `offset` as the page cache then held them, and the file's size."""
+    """A write of whole sectors at `offset`, as the page cache held them. `size` is the resulting file size."""
 
     node: int
     offset: int
@@ -84,13 +86,16 @@ Entry = Link | Unlink | Rename | Write | Resize | Sync | SyncDir | Mark
 
 @dataclass(slots=True)
 class WriteLog:
-    """The entries in order; those before `start` only describe what was there at the beginning."""
+    """The log entries in order. Entries before index `start` describe the directory's initial contents."""
 
     entries: list[Entry] = field(default_factory=list)
     start: int = 0
 
     def cuts(self) -> list[int]:
-        """The cut points, as entry counts: one for each state of the disk, including all marks made in that state."""
+        """Return the points at which power can be cut, each as the number of entries before the cut.
+
+        There is one point for each state of the disk. The point lies after all marks that were made in that state.
+        """
         end = len(self.entries)
         return [k for k in range(self.start, end) if not isinstance(self.entries[k], Mark)] + [end]
 
@@ -103,10 +108,10 @@ class _Node:
 
 
 class Recorder:
-    """Appends to a `WriteLog` and keeps the page cache: every node's present bytes and names.
+    """Appends to a `WriteLog`, and models the page cache: the current contents and names of all files.
 
-    Callers hold `lock` across the real operation and its record, so that the log has the true order
-    even with several threads.
+    Callers hold `lock` while they perform the real operation and record it, so that the log has the true order even
+    with several threads.
     """
 
     def __init__(self, root: Path) -> None:
@@ -130,7 +135,7 @@ class Recorder:
         self.log.start = len(self.log.entries)
 
     def node(self, path: Path) -> int:
-        """The node that `path` currently names. Raises KeyError if there is none."""
+        """Return the node id of the file or directory at `path`. Raises KeyError if there is none."""
         return self._find(path).id
 
     def size(self, node: int) -> int:
@@ -138,7 +143,7 @@ class Recorder:
         return len(self._bytes(node))
 
     def link(self, path: Path, *, directory: bool = False) -> int:
-        """Record a new file or directory; returns its node."""
+        """Record the creation of a file or directory, and return its node id."""
         parent = self._find(path.parent)
         node = _Node(len(self._nodes), None if directory else bytearray())
         self._nodes.append(node)
@@ -160,7 +165,7 @@ class Recorder:
         self.log.entries.append(Rename(parent.id, source.name, to_parent.id, target.name, node.id))
 
     def write(self, node: int, offset: int, data: bytes) -> None:
-        """Record bytes written."""
+        """Record a write of `data` at `offset`, widened to whole sectors."""
         if not data:
             return
         content = self._bytes(node)

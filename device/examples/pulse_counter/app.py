@@ -12,7 +12,7 @@ last_edge_ms = 0
 
 
 def on_edge(pin: "Pin") -> None:
-    """Count a closing of the contact, but not its bouncing. An interrupt handler must not call `emit`."""
+    """Count one pulse when the contact closes, ignoring bounces. Interrupt handlers must not call `emit`."""
     global pulses, last_edge_ms  # noqa: PLW0603 - shared with the interrupt handler
     now_ms = time.ticks_ms()  # type: ignore[attr-defined]  # only in MicroPython
     if abs(now_ms - last_edge_ms) > 20 and not pin.value():
@@ -27,7 +27,7 @@ if not SIMULATED:
 
 
 async def main(device: Device) -> None:
-    """Report new pulses each second. An urgent event is on flash when `emit` returns, at the cost of an erase."""
+    """Report new pulses each second. `urgent` writes each event to flash at once, which costs a flash erase."""
     reported = 0
     while True:
         count = 1 if SIMULATED else pulses - reported

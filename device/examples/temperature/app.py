@@ -1,4 +1,4 @@
-"""Measures the chip's own temperature once a minute, and sleeps deeply in between."""
+"""Measures the chip's internal temperature once a minute, with deep sleep in between."""
 
 import random
 import sys
@@ -9,7 +9,7 @@ PLATFORM = sys.platform
 
 
 def measure() -> dict[str, object]:
-    """One reading. Put your own sensor here."""
+    """Take one reading. Replace this with the code for your own sensor."""
     if PLATFORM == "rp2":
         from machine import ADC
 
@@ -25,6 +25,9 @@ def measure() -> dict[str, object]:
 
 
 async def main(device: Device) -> int:
-    """Return the seconds of deep sleep. The device first sends its events and checks for an update."""
+    """Emit one reading, and return how many seconds of deep sleep follow.
+
+    Before it sleeps, the device sends its events and checks for an update.
+    """
     device.emit("temperature.measured", measure())
     return 60

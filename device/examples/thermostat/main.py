@@ -50,7 +50,7 @@ def switch(relay: int, *, on: bool) -> None:
 
 
 def record(event: NewEvent) -> None:
-    """Append an event. The heater has to be controlled even while the store is unavailable."""
+    """Append an event. If the store is unavailable, only print a warning, so that heater control continues."""
     env = os.environ
     try:
         with shoal.sync.connect(
@@ -62,7 +62,7 @@ def record(event: NewEvent) -> None:
 
 
 def control() -> None:
-    """Keep the temperature until the hardware fails or the program is stopped, then switch the heater off."""
+    """Regulate the temperature until the hardware fails or the program stops, then switch the heater off."""
     relay, heating = open_relay(), False
     try:
         while True:

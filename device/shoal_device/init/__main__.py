@@ -20,7 +20,7 @@ from shoal_device.paths import BoardPaths
 PREPARE_S: Final = 1800
 """How long formatting or repairing the data partition may take."""
 STEP_S: Final = 120
-"""How long one step of supervision, or shutting down, may take."""
+"""How long one iteration of the supervision loop, or the shutdown, may take before the watchdog fires."""
 
 _PATHS: Final = BoardPaths(Path("/"))
 
@@ -62,7 +62,7 @@ def _log(text: str) -> None:
     append_log(_PATHS, "system", line)
     with suppress(OSError):  # a board may have no console
         os.write(1, line)
-    with suppress(OSError):  # the console is the serial port; this is the display
+    with suppress(OSError):  # stdout is the serial console, so also write to the display
         display = os.open("/dev/tty0", os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY)
         with os.fdopen(display, "wb", buffering=0) as file:
             file.write(line)

@@ -26,12 +26,12 @@ from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
 from shoal_device.slots.selector import SELECTORS
 
 _SPARE: Final = "shoal.spare"
-"""The kernel argument that the boot script adds if it could not start the first slot that it tried."""
+"""The kernel argument that the boot script adds when it falls back because its first choice of slot failed."""
 _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
 
 class Boot:
-    """One start of a board. `prepare` fills in `settings`, `notes`, and `client` if the store can be started."""
+    """One boot of a board. `prepare` fills in `settings` and `notes`, and `client` if the store can start."""
 
     def __init__(self, paths: BoardPaths, log: Callable[[str], None]) -> None:
         self.paths = paths
@@ -79,7 +79,7 @@ class Boot:
             write_network_files(self.paths, self.settings)
 
     def is_on_trial(self) -> bool:
-        """Whether the running version is not confirmed, so that a restart boots the other slot."""
+        """Return whether the running version is still unconfirmed, in which case a restart boots the other slot."""
         return _SPARE not in self._arguments and not self._is_preferred()
 
     def _is_preferred(self) -> bool:
@@ -89,7 +89,10 @@ class Boot:
         return preferred == self.slot
 
     def _replace_broken_slot(self) -> None:
-        """Prefer this slot if the preferred one cannot boot. Otherwise the board would keep falling back to it."""
+        """Make the running slot the preferred one if the preferred slot failed to boot.
+
+        Otherwise every restart would try the broken slot first.
+        """
         if _SPARE in self._arguments and not self._is_preferred():
             self.problems.report(
                 "slot", "The other slot is damaged, so this earlier version runs. Update the board."
@@ -98,7 +101,7 @@ class Boot:
                 self._selector.confirm(self.slot)
 
     def _hardware_name(self) -> str:
-        """The name of a board that was not provisioned: the end of its serial number or MAC address."""
+        """Return a default name for an unprovisioned board, from the end of its serial number or MAC address."""
         root = self.paths.root
         files = [*root.glob("proc/device-tree/serial-number"), *sorted(root.glob("sys/class/net/e*/address"))]
         number = "".join(filter(str.isalnum, files[0].read_text("ascii", "ignore"))) if files else ""
@@ -122,17 +125,20 @@ class Boot:
             directory.mkdir(mode, exist_ok=True)
             if directory.stat().st_uid != user:
                 os.chown(directory, user, user)
-        os.sync()  # the store makes its files durable, but not the directory that it is given
+        os.sync()  # the store syncs its own files, but not the creation of its data directory
 
     def _renew_seed(self) -> None:
-        """Mix in the saved random seed and replace it. It does not count as entropy, because copied cards share it."""
+        """Feed the saved random seed to the kernel, and save a new seed.
+
+        The seed is not credited as entropy, because cloned SD cards share the same seed.
+        """
         seed = self.paths.system / "random-seed"
         if seed.exists():
             (self.paths.root / "dev/urandom").write_bytes(seed.read_bytes())
         write_durably(seed, os.urandom(64))
 
     def _note_kernel_crash(self) -> None:
-        """A kernel that has memory reserved for it (ramoops) leaves its last messages there when it panics."""
+        """Record a crash note if the kernel left panic messages in its reserved memory (ramoops)."""
         records = sorted(self.paths.root.glob("sys/fs/pstore/dmesg-*"))
         if records:
             log = records[0].read_text(errors="replace")[-2048:]

@@ -11,9 +11,10 @@ SAVE_EVERY_S: Final = 3600
 
 
 def starting_time(now_s: float, built_s: int, file: Path) -> int | None:
-    """The time to set the clock to, or None if it is plausible. Raises OSError.
+    """Return the time to set at boot, or None if the clock is already plausible. Raises OSError.
 
-    A plausible clock is trusted even if the saved time is later, because the saved time may be wrong.
+    A clock is plausible if it is at or after the firmware's build time. Such a clock is trusted even if the saved time
+    is later, because the saved time may be wrong.
     """
     if now_s >= built_s:
         return None
@@ -22,5 +23,5 @@ def starting_time(now_s: float, built_s: int, file: Path) -> int | None:
 
 
 def save_time(now_s: float, file: Path) -> None:
-    """Keep the time for the next start. Raises OSError."""
+    """Save the current time for the next boot. Raises OSError."""
     write_durably(file, b"%d" % now_s)

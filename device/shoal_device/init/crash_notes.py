@@ -16,14 +16,17 @@ KEPT_NOTES: Final = 10
 
 
 class _File(msgspec.Struct, frozen=True):
-    """The last `recent` notes count towards the reset limit. An hour of healthy operation clears the count."""
+    """The contents of the crash notes file.
+
+    `recent` is how many of the newest notes count towards the reset limit. An hour of healthy operation sets it to 0.
+    """
 
     notes: tuple[CrashNote, ...] = ()
     recent: int = 0
 
 
 class CrashNotes:
-    """The notes in a file, oldest first. A power cut leaves no note, and so never counts as a reset."""
+    """The board's crash notes, stored in a file. A power cut leaves no note, so it never counts as a reset."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -39,7 +42,10 @@ class CrashNotes:
         return self._file.notes
 
     def too_many(self, version: str) -> bool:
-        """Whether this version was reset three times within an hour. It uses uptimes, since the clock may be wrong."""
+        """Return whether the board was reset three times within an hour while running `version`.
+
+        The hour is measured by adding up uptimes, because the wall clock may be wrong.
+        """
         last = self.notes[-RESET_LIMIT:]
         return (
             self._file.recent >= RESET_LIMIT

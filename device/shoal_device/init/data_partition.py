@@ -12,7 +12,10 @@ from shoal.firmware.layout import ERASE_BLOCK, EXTENDED_PARTITION, MIB, SECTOR, 
 from shoal.firmware.status import DataState
 
 FULL_BELOW: Final = 48 * MIB
-"""More than the reserve of 32 MiB, which the store releases when it finds the card full."""
+"""The partition counts as full when less than this is free.
+
+The value exceeds the store's 32 MiB reserve, because the store frees that reserve when the card fills up.
+"""
 
 _TABLE: Final = 446
 _ENTRY: Final = struct.Struct("<8sII")  # flags and type, first sector, number of sectors
@@ -31,9 +34,10 @@ class Kernel(Protocol):
 
 
 def format_once(card: Card, card_size: int, layout: Layout, kernel: Kernel) -> bool:
-    """Grow and format the partition if the card is new, and return whether it was. Raises OSError.
+    """Grow and format the data partition on the first boot only. Returns whether it did so. Raises OSError.
 
-    Only the block `first-boot` permits this. A file system that cannot be mounted may still hold events.
+    Only the marker in the card's `first-boot` block permits formatting. A failed mount does not, because that file
+    system may still contain events.
     """
     permission = layout.blocks["first-boot"]
     if card.read(permission.offset, len(FIRST_BOOT)) != FIRST_BOOT:
@@ -57,14 +61,14 @@ def grow(card: Card, card_size: int, data: Partition) -> int:
         table = extended + _first_sector(card, table, 1)
     if (table + _first_sector(card, table, 0)) * SECTOR != data.offset:
         raise OSError("the partition table is not that of the image")
-    # The outer partition comes first, so that the table is valid after a power cut between the two writes.
+    # Grow the extended partition before the logical one inside it, so that a power cut in between leaves a valid table.
     _set_end(card, 0, EXTENDED_PARTITION - 1, end // SECTOR)
     _set_end(card, table, 0, end // SECTOR)
     return end - data.offset
 
 
 def mount(data: Partition, directory: Path, kernel: Kernel) -> None:
-    """Mount the partition: read-only if it is damaged or cannot be written. `state_of` returns the result."""
+    """Check and mount the partition, read-only if it is damaged or unwritable. See `state_of` for the outcome."""
     command = ("mount", "-t", "ext4", data.device, str(directory), "-o")
     intact = 0 <= kernel.run("/sbin/e2fsck", "-p", data.device) < _FSCK_UNCORRECTED
     if not intact or kernel.run(*command, "noatime,nosuid,nodev,errors=remount-ro") != 0:

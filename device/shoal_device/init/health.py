@@ -1,4 +1,4 @@
-"""Tracks the store's heartbeat, and decides when to restart the store, reset the board or end a trial."""
+"""Tracks the store's heartbeat, and decides when to restart the store, reset the board or roll back an update."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from shoal_device.paths import BoardPaths
 
 TRIAL_STARTS: Final = 3
 START_S: Final = 180.0
-"""The additional time that the store gets to become ready. A slow board takes long just to load Python."""
+"""Extra time for the store to become ready after a start. On a slow board, even loading Python is slow."""
 Action = Literal["none", "restart-store", "reset-board"]
 
 _CONFIGURATION_REFUSED: Final = "exit code 2"
@@ -56,7 +56,7 @@ class Heartbeat:
     def ended(self, now_s: float) -> None:
         """Record that the store has exited.
 
-        The deadline is extended only if it was ready, so a crash loop is detected.
+        The deadline is extended only if the store had become ready. A crash loop therefore runs into the deadline.
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
@@ -68,7 +68,10 @@ class Heartbeat:
 
 
 class StoreHealth:
-    """Resets the board if the kernel or the card may be hanging, but not for problems that a reset cannot fix."""
+    """Decides what to do about an unhealthy store.
+
+    The board is reset if the kernel or the SD card may be hanging, but never for a problem that a reset cannot fix.
+    """
 
     def __init__(
         self,
@@ -86,10 +89,10 @@ class StoreHealth:
         self._notes = notes
         self._problems = problems
         self.repair = False
-        """Whether the board waits for an operator."""
+        """Whether the board needs repair by an operator, and is therefore no longer reset."""
 
     def check(self, store: ServiceStatus | None, data: DataState, uptime_s: float, time_s: float) -> Action:
-        """Report what is wrong, and return what to do. `store` is None on a board where it cannot be started."""
+        """Report current problems and return the action to take. `store` is None if the store cannot be started."""
         heartbeat, notes = self._heartbeat, self._notes
         if store is None or store.pid is None:
             heartbeat.ended(uptime_s)
@@ -105,7 +108,8 @@ class StoreHealth:
         if store is None or not heartbeat.is_overdue(uptime_s):
             return "none"
         if data == "ok" and not self.repair:
-            # A reset that cannot be recorded cannot be counted either, and could repeat indefinitely.
+            # Reset only if the crash note can be saved. Unrecorded resets would escape the limit and could repeat
+            # forever.
             with self._problems.trying("write its crash notes"):
                 notes.add(self._note(failure, uptime_s, time_s))
                 return "reset-board"
@@ -139,14 +143,17 @@ class StoreHealth:
 
 
 class FailedTrial(NamedTuple):
-    """Why the board falls back, and the service whose log has the details."""
+    """The reason for falling back to the previous firmware, and the service whose log has the details."""
 
     reason: str
     service: str
 
 
 def failed_trial(services: Mapping[str, ServiceStatus], uptime_s: float) -> FailedTrial | None:
-    """Detects a new version that is too broken to end its own trial. In all other cases the agent decides."""
+    """Return why the firmware on trial has failed, or None.
+
+    This only catches a version that is too broken to roll itself back. In all other cases the agent decides.
+    """
     for name in ("store", "agent"):
         service = services.get(name)
         if service is None:

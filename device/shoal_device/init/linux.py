@@ -29,7 +29,7 @@ class Linux:
         return subprocess.call(command, stdin=subprocess.DEVNULL)
 
     def resize_partition(self, partition: Partition, size: int) -> None:
-        # The whole table cannot be read again, because the root file system on the same card is in use.
+        # Resize only this partition. The kernel cannot reread the whole table while the root file system is in use.
         entry = ctypes.create_string_buffer(struct.pack("qqi132x", partition.offset, size, partition.number))
         with self._card.open("rb") as card:
             fcntl.ioctl(
@@ -38,7 +38,10 @@ class Linux:
 
 
 def restart(argument: str) -> None:
-    """Restart at once. The C library cannot pass an argument, which a Raspberry Pi needs for tryboot."""
+    """Reboot at once, passing `argument` to the firmware. A Raspberry Pi needs the argument for tryboot.
+
+    The raw system call is used because the C library's `reboot` takes no such argument.
+    """
     os.sync()
     ctypes.CDLL(None).syscall(
         _REBOOT_ON_ARM64, *map(ctypes.c_uint, _RESTART_WITH_ARGUMENT), argument.encode()

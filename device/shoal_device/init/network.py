@@ -1,4 +1,4 @@
-"""The services that connect a board: addresses, Wi-Fi, time and SSH."""
+"""A board's network services: IP addresses, Wi-Fi, time synchronisation and SSH."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def write_network_files(paths: BoardPaths, settings: Provisioning) -> None:
 
 
 def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Service]:
-    """The services for the interfaces that exist now; those on USB appear some seconds after the start."""
+    """Return the network services to run for the current interfaces. USB ones appear seconds after boot."""
     services = {"time": Service(("chronyd", "-d", "-u", "chrony", "-f", "/etc/chrony.conf"))}
     if settings.ssh_keys:
         services["ssh"] = Service(("dropbear", "-F", "-E", "-R", "-s"))
@@ -53,12 +53,12 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
 
 
 def interfaces(paths: BoardPaths) -> list[str]:
-    """The names of the network interfaces that are hardware."""
+    """Return the names of the physical network interfaces."""
     return sorted(path.parent.name for path in paths.root.glob("sys/class/net/*/device"))
 
 
 def addresses(paths: BoardPaths) -> list[str]:
-    """The IPv4 addresses of the connected interfaces. A disconnected one may still have a static address."""
+    """Return the IPv4 addresses of the interfaces that are up. One that is down may keep a static address."""
     found = []
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         for name in interfaces(paths):
@@ -77,7 +77,7 @@ def addresses(paths: BoardPaths) -> list[str]:
 
 
 def _wifi_config(wifi: Wifi) -> list[str]:
-    """The name is written in hexadecimal, so that it may contain any character."""
+    """Return the lines of wpa_supplicant's configuration. The SSID is in hex, so it may contain any character."""
     key = "key_mgmt=NONE" if wifi.psk is None else f"psk={wifi.psk}"
     return [
         f"country={wifi.country}",

@@ -18,7 +18,7 @@ class Problems:
         return tuple(self._current.values())
 
     def report(self, subject: str, problem: str | None) -> None:
-        """Set the problem with a subject; None means that there is none any more."""
+        """Set the current problem for `subject`, or clear it if `problem` is None."""
         if problem is None:
             self._current.pop(subject, None)
         elif self._current.get(subject) != problem:
@@ -27,7 +27,10 @@ class Problems:
 
     @contextmanager
     def trying(self, action: str, advice: str = "") -> Iterator[None]:
-        """Report an error in the block and continue, because only a board that boots can report its problems."""
+        """Report any error in the block as a problem, and continue.
+
+        Errors must not stop the boot, because a board can report its problems only once it is running.
+        """
         try:
             yield
         except Exception as error:  # noqa: BLE001 - reported; if init exited, the board would boot in a loop

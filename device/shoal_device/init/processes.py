@@ -25,7 +25,7 @@ LONGEST_DELAY_S: Final = 30.0
 
 @dataclass(frozen=True)
 class Service:
-    """How to start a process. When memory runs out, the kernel first kills the one with the highest `oom_score`."""
+    """Describes how to start a process. The higher `oom_score` is, the sooner the OOM killer picks it."""
 
     command: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
@@ -40,16 +40,16 @@ class _Supervised:
     process: subprocess.Popen[bytes] | None = None
     starts: int = 0
     start_s: float = 0.0
-    """The time of the last start, or of the next one if the process is not running."""
+    """When the process last started or, if it is not running, when it is due to start."""
     failures: int = 0
     kill_s: float | None = None
     last_exit: str | None = None
 
 
 class Processes:
-    """The supervised processes. Their pipes are registered with `selector`, each with the function that reads it.
+    """The supervised processes. `clean_up` is called whenever the process of a service has exited.
 
-    `clean_up` is called when the process of a service has ended.
+    Each process's output pipe is registered with `selector`, with a callback that reads the pipe as its data.
     """
 
     def __init__(
@@ -130,11 +130,11 @@ class Processes:
             process.stdout, selectors.EVENT_READ, partial(self._collect, name, process.stdout)
         )
         if service.oom_score:
-            with suppress(OSError):  # it may have ended already
+            with suppress(OSError):  # the process may have exited already
                 Path(f"/proc/{process.pid}/oom_score_adj").write_text(str(service.oom_score))
 
     def _ended(self, name: str, how: str, now_s: float) -> None:
-        self.send(name, signal.SIGKILL)  # its child processes must not run twice after the restart
+        self.send(name, signal.SIGKILL)  # kill leftover children, or the restart would duplicate them
         each = self._all[name]
         self._clean_up(each.service)
         ran_long = now_s - each.start_s > 2 * LONGEST_DELAY_S

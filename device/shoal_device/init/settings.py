@@ -16,20 +16,23 @@ from shoal_device.paths import BoardPaths
 
 
 def saved_provisioning(paths: BoardPaths) -> Provisioning | None:
-    """The copy on the data partition, for when the block on the card is damaged."""
+    """Return the data partition's backup of the provisioning record, for use if the original is damaged."""
     file = paths.system / "provisioning.json"
     return msgspec.json.decode(file.read_bytes(), type=Provisioning) if file.exists() else None
 
 
 def save_provisioning(paths: BoardPaths, provisioning: Provisioning) -> None:
-    """Keep a copy, if it has changed."""
+    """Back up the provisioning record to the data partition, unless the backup is already current."""
     file, content = paths.system / "provisioning.json", msgspec.json.encode(provisioning)
     if not file.exists() or file.read_bytes() != content:
         write_durably(file, content)
 
 
 def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
-    """Move keys and tokens from their block to the data partition. Safe to repeat after a power cut."""
+    """Move keys and tokens from the card's `credentials` block to the data partition. Safe to repeat.
+
+    A move that a power cut interrupted is completed by the next call.
+    """
     credentials = read_record(card, layout.blocks["credentials"], Credentials)
     if credentials is None:
         return
@@ -43,7 +46,7 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
 
 
 def configure_store(paths: BoardPaths, provisioning: Provisioning) -> dict[str, str]:
-    """Write the configuration of `shoald`, and return the variables that local programs need to connect to it."""
+    """Write the configuration of `shoald`, and return the environment variables for its local clients."""
     settings = store_settings(
         provisioning, paths.store, paths.keys, {file.name for file in paths.keys.iterdir()}
     )
@@ -69,7 +72,7 @@ class ProgramTokens:
         self._tokens = TokenFile(paths.store)
 
     def of(self, program: str, role: Role) -> str:
-        """The token of a program, which is created if it has none that works."""
+        """Return the access token of `program`. A new token is created if the program has no valid one."""
         file = self._directory / f"{program}-token"
         text = file.read_text(errors="replace") if file.exists() else ""
         if find(self._tokens.tokens(), text) is None:

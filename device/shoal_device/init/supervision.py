@@ -29,7 +29,7 @@ _NO_NETWORK: Final = "The board has no network. Check the cable, or the name and
 
 
 class Supervision:
-    """Runs the services of a board that has been prepared."""
+    """Runs a board's services after `Boot.prepare` has finished."""
 
     def __init__(self, boot: Boot) -> None:
         paths, now_s = boot.paths, time.monotonic()
@@ -40,7 +40,7 @@ class Supervision:
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
-        self._on_trial = True  # assumed; the card is read only when the trial would fail
+        self._on_trial = True  # assumed at first, and checked only if the trial would fail
         self._status: SystemStatus | None = None
         self._addresses: list[str] = []
         self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -49,7 +49,7 @@ class Supervision:
         self._selector.register(self._notifications, selectors.EVENT_READ, self._receive_heartbeat)
 
     def step(self) -> bool:
-        """Supervise for a second. Returns false if the board has to be reset."""
+        """Run one iteration of the loop, which takes a second. Returns False if the board must be reset."""
         now_s, data = time.monotonic(), state_of(self._boot.paths.data)
         self._processes.reconcile(self._wanted(), now_s)
         self._processes.reap_orphans()
@@ -66,9 +66,9 @@ class Supervision:
         return action != "reset-board"
 
     def stop(self) -> None:
-        """Stop all services.
+        """Stop all services: first the store's clients, then the store, and finally the network services.
 
-        The store stops after its clients, and before the network, which it needs to transfer leadership.
+        The store needs the network to transfer leadership.
         """
         wanted = self._wanted()
         for group in ({"app", "agent"}, {"store"}, set(wanted)):

@@ -16,9 +16,9 @@ _SET_TIMEOUT: Final = 0xC0045706
 
 
 class Watchdog:
-    """Once it is started, the board is reset unless `extend` is called in time.
+    """The hardware watchdog. After `start`, the board is reset unless `extend` is called in time.
 
-    A thread does the feeding, because formatting or checking a slow card takes longer than the hardware waits.
+    A separate thread feeds the device, because formatting or checking a slow card outlasts the hardware's timeout.
     """
 
     def __init__(self, seconds: float) -> None:

@@ -13,13 +13,13 @@ from shoal_device.slots.u_boot import UBootSelector
 
 
 class SlotSelector(Protocol):
-    """Calls block until their change is durable, are safe to repeat, and raise OSError."""
+    """Selects the slot to boot. Calls block until the change is durable, are idempotent, and raise OSError."""
 
     def preferred(self) -> Slot:
         """The slot that an ordinary reset boots."""
 
     def disable(self, slot: Slot) -> None:
-        """Never boot this slot, which is about to be overwritten. Raises ValueError if it is the preferred one."""
+        """Stop `slot` from being booted, before it is overwritten. Raises ValueError for the preferred slot."""
 
     def try_once(self, slot: Slot) -> str:
         """Schedule a single trial boot of this slot, and return the argument to pass to the reboot."""

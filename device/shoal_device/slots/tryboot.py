@@ -19,7 +19,7 @@ _DAMAGED: Final = (
 
 
 def autoboot_file(layout: Layout, preferred: Slot, tried: Slot) -> bytes:
-    """The content of `autoboot.txt`. It has the same length for all slots, and fits into one sector."""
+    """Return the content of `autoboot.txt`. Its length is the same for any slots, and fits into one sector."""
     return (
         f"[all]\ntryboot_a_b=1\nboot_partition={layout.boot(preferred).number}\n"
         f"[tryboot]\nboot_partition={layout.boot(tried).number}\n"
@@ -27,9 +27,10 @@ def autoboot_file(layout: Layout, preferred: Slot, tried: Slot) -> bytes:
 
 
 class TrybootSelector:
-    """A `SlotSelector` that changes one sector and none of the file system's structures.
+    """A `SlotSelector` that overwrites the single sector of `autoboot.txt`, leaving the FAT metadata untouched.
 
-    The partition must not be mounted. A trial boot happens only if the reboot has the argument that `try_once` returns.
+    The partition must not be mounted. A trial boot happens only if the argument that `try_once` returns is passed to
+    the reboot.
     """
 
     def __init__(self, card: Card, layout: Layout) -> None:
@@ -58,11 +59,12 @@ class TrybootSelector:
         self._write(slot, slot)
 
     def _write(self, preferred: Slot, tried: Slot) -> None:
-        # Write even if the content is unchanged: after a failed write, it may be only in the kernel's cache.
+        # Write even if the content looks unchanged. After a failed write, that content may exist only in the page
+        # cache.
         self._card.write(self._locate(), autoboot_file(self._layout, preferred, tried).ljust(SECTOR, b"\0"))
 
     def _locate(self) -> int:
-        """The offset of the file on the card, from the root directory of a FAT16 file system."""
+        """Return the offset of `autoboot.txt` on the card, by looking it up in the FAT16 root directory."""
         partition = self._layout.partitions["bootloader"]
         sector, per_cluster, reserved, fats, entries, per_fat = _BOOT_SECTOR.unpack(
             self._read(partition.offset, _BOOT_SECTOR.size)

@@ -8,7 +8,7 @@ from shoal.firmware.layout import SLOTS, Block, Layout, Slot
 
 
 class UBootSelector:
-    """A `SlotSelector`. It reads and writes the copies in the same order as the boot script."""
+    """A `SlotSelector` for U-Boot. It accesses the two environment copies in the same order as the boot script."""
 
     def __init__(self, card: Card, layout: Layout) -> None:
         self._card = card

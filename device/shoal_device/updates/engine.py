@@ -18,7 +18,7 @@ class SignedBundle(NamedTuple):
 
 
 class UpdateEngine(Protocol):
-    """Calls block, and raise OSError if the engine itself fails."""
+    """Verifies and writes firmware bundles. Calls block, and raise OSError if the engine itself fails."""
 
     def check(self) -> None:
         """Raise OSError if the engine is unable to install bundles."""
@@ -27,4 +27,4 @@ class UpdateEngine(Protocol):
         """Check a bundle's signature, and write nothing. Raises InvalidRequest."""
 
     def write(self, bundle: Path, slot: Slot, progress: Callable[[int], None]) -> None:
-        """Write a bundle durably to the slot that is not running. `progress` gets percentages."""
+        """Write a bundle durably to the inactive slot. `progress` is called with the percentage written."""

@@ -12,7 +12,7 @@ from shoal_device.updates.engine import SignedBundle
 
 
 class FakeEngine:
-    """Trusts the bundles whose file names are in `trusted`, and fills the beginning of a slot with their version."""
+    """A fake `UpdateEngine` that accepts the bundles named in `trusted`, and writes only their version string."""
 
     def __init__(self, card: Card, layout: Layout, trusted: Mapping[str, SignedBundle]) -> None:
         self._card = card
@@ -32,7 +32,7 @@ class FakeEngine:
         progress(100)
 
     def flash(self, version: str, slot: Slot) -> None:
-        """Put a version into a slot."""
+        """Write the `version` string to the start of both partitions of `slot`."""
         for partition in (self._layout.root(slot), self._layout.boot(slot)):
             self._card.write(partition.offset, version.encode().ljust(2 * SECTOR))
 

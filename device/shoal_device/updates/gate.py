@@ -22,16 +22,20 @@ class Gate:
         self._send = send
 
     async def contacts(self, system: SystemStatus) -> Contacts:
-        """The board's current connectivity. A broken store has no peers, but its board may still be updated."""
+        """Return the board's current connectivity.
+
+        If the store does not respond, no peers are reported and no error is raised, so the board can still be updated.
+        """
         try:
             return _contacts(system, await self._send(Outgoing("GET", "/v1/cluster")))
         except ShoalError:
             return Contacts(network=_has_network(system))
 
     async def examine(self, system: SystemStatus, before: Contacts) -> Objection | None:
-        """The reason not to confirm the running version, if any. Faults of the firmware are checked first.
+        """Return a reason not to confirm the running version, or None if all checks pass.
 
-        The store is only ready when it has opened its databases and checked its journal.
+        Faults of the firmware itself are checked first. The store counts as ready once it has opened its databases and
+        checked its journal.
         """
         if not system.store_ready:
             return Objection(
@@ -52,7 +56,7 @@ class Gate:
 
     async def _examine_writing(self, system: SystemStatus, *, alone: bool) -> Objection | None:
         try:
-            with suppress(StreamTombstoned):  # this response also shows that the store works
+            with suppress(StreamTombstoned):  # even this refusal shows that the store works
                 await self._append_and_read(system)
         except ShoalError as error:
             outside = isinstance(error, DiskFull) or (isinstance(error, Unavailable) and not alone)
@@ -62,9 +66,10 @@ class Gate:
         return None
 
     async def why_unreadable(self, firmware: Firmware | None, running: Firmware) -> str | None:
-        """Why `firmware` cannot read the data, if that is known.
+        """Return why `firmware` could not read the store's data, or None if no obstacle is known.
 
-        A store that does not respond must not block its own repair. At worst, the version is tried and falls back.
+        If the store does not respond, the result is None, so that a broken store can be repaired by an update. At
+        worst, the board tries the version and falls back.
         """
         if firmware is None or firmware.feature_level >= running.feature_level:
             return None
@@ -80,7 +85,10 @@ class Gate:
         )
 
     async def _append_and_read(self, system: SystemStatus) -> None:
-        """The read succeeds only when this board has caught up. The boot id as event id prevents duplicates."""
+        """Append a test event, then do a linearizable read, which succeeds only once this node has caught up.
+
+        The event id is the boot id, so repeated checks store only one event.
+        """
         stores = (await self._send(Outgoing("GET", "/v1/info")))["stores"]
         store = "main" if "main" in stores or not stores else stores[0]
         path = f"/v1/stores/{store}/streams/firmware-{system.name}"
@@ -91,7 +99,7 @@ class Gate:
 
 
 def _has_network(system: SystemStatus) -> bool:
-    """A board gives itself a link-local address when no DHCP server responds, so that address does not count."""
+    """Return whether the board has an address other than the link-local one that it takes when DHCP fails."""
     return any(not address.startswith("169.254.") for address in system.addresses)
 
 

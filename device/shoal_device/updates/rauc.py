@@ -86,7 +86,7 @@ class RaucEngine:
             raise TimeoutError("RAUC did not finish within an hour")
 
     def _written(self, slot: Slot) -> int:
-        """The bytes that the kernel has written to a slot since the boot."""
+        """Return how many bytes the kernel has written to the partitions of `slot` since boot."""
         names = (
             Path(each.device).resolve().name for each in (self._layout.boot(slot), self._layout.root(slot))
         )
@@ -101,7 +101,10 @@ def _call(bus: DBusConnection, message: Message) -> Any:
 
 @contextmanager
 def _service() -> Iterator[DBusConnection]:
-    """Start a bus and RAUC on it. Raises OSError, also for errors of calls that the block does not handle."""
+    """Start a private D-Bus daemon and RAUC, and yield a connection to the bus.
+
+    Raises OSError if either does not start. A D-Bus error that escapes the block is also converted to OSError.
+    """
     with ExitStack() as stack:
         command = (
             "/usr/bin/dbus-daemon",

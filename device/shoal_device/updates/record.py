@@ -20,7 +20,7 @@ class Contacts(msgspec.Struct, frozen=True):
 
 
 class Objection(msgspec.Struct, frozen=True):
-    """Why a version is not confirmed. Without `own_fault`, the cause may lie outside the firmware."""
+    """A reason not to confirm a version. `own_fault` is false if the cause may lie outside the firmware."""
 
     reason: str
     own_fault: bool
@@ -40,7 +40,10 @@ class Pending(msgspec.Struct, frozen=True):
 
 
 class UpdateRecord(msgspec.Struct, frozen=True):
-    """`working` has the slots whose content has been confirmed. `banned` has the SHA-256 of bundles."""
+    """The persistent state of a board's updates.
+
+    `working` maps each confirmed slot to its firmware. `banned` lists the SHA-256 hashes of bundles that failed here.
+    """
 
     working: dict[Slot, Firmware] = {}
     pending: Pending | None = None

@@ -29,13 +29,16 @@ from shoal_device.uploads import Uploads, require_space
 
 _TIMEOUT_MS: Final = 15_000
 _NO_CHECK_TIME: Final = 0x200000
-"""OpenSSL's flag to ignore validity dates. Importing it from shoal.security.identity would load `cryptography`."""
+"""OpenSSL's flag to ignore validity dates. It is repeated from shoal.security.identity to avoid `cryptography`."""
 BUNDLE_BYTES: Final = 352 * MIB
-"""A whole slot, and a tenth more for checksums."""
+"""The maximum size of a bundle: the size of a slot, plus a tenth for checksums."""
 
 
 class UpdateService:
-    """Reads the card only on demand, because the agent has to respond even if the card is unreadable."""
+    """Provides the updater and the uploaded bundles.
+
+    The SD card is read only on demand, because the agent has to respond even if the card is unreadable.
+    """
 
     def __init__(self, paths: BoardPaths, make_engine: Callable[[Layout], UpdateEngine]) -> None:
         self._paths = paths
@@ -101,7 +104,7 @@ async def request_local_store(environ: Mapping[str, str], request: Outgoing) -> 
         raise Unreachable("this board runs no store")
     ca_file = environ.get("SHOAL_CA_FILE")
     tls = await asyncio.to_thread(trusting, Path(ca_file)) if ca_file else None
-    if tls is not None:  # a wrong clock must not make a good version fall back
+    if tls is not None:  # skip date checks, so that a wrong clock cannot fail a good version
         tls.verify_flags |= ssl.VerifyFlags(_NO_CHECK_TIME)
     exchange = HttpExchange(environ.get("SHOAL_TOKEN"), tls)
     try:

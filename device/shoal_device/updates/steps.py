@@ -1,4 +1,4 @@
-"""The steps of an update. Their writes are ordered so that the power may be cut between or during any of them."""
+"""The steps of a firmware update. Their writes are ordered so that a power cut at any point is safe."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ _UNEXPLAINED: Final = (
 
 
 class UpdateSteps:
-    """The updates of one boot. `save` replaces the record durably. All steps block and raise OSError."""
+    """Performs the steps of firmware updates during one boot. All steps block and raise OSError.
+
+    `save` must replace the stored update record durably.
+    """
 
     def __init__(
         self,
@@ -80,7 +83,7 @@ class UpdateSteps:
         return pending
 
     def write(self, pending: Pending, fill: Callable[[Slot], None]) -> bool:
-        """Have `fill` write the slot. Returns whether it succeeded; a failure is recorded."""
+        """Call `fill` to write the slot, and return whether it succeeded. A failure is added to the record."""
         try:
             fill(pending.slot)
         except OSError as error:
@@ -111,7 +114,7 @@ class UpdateSteps:
         return self._selector.try_once(pending.slot)
 
     def confirm(self) -> None:
-        """Keep the running version. This does not change the feature level of the data."""
+        """Make the running version permanent. This does not change the feature level of the data."""
         record, running = self.record, self._running()
         self._selector.confirm(self._system.slot)
         banned = tuple(each for each in record.banned if each != running.sha256)
@@ -149,7 +152,7 @@ class UpdateSteps:
                 break
             if crash.slot == pending.slot:
                 return Objection(crash.reason, own_fault=crash.data == "ok", log=crash.log)
-        # A kernel that does not boot looks like a power cut, except that it happens every time.
+        # A kernel that fails to boot looks like a power cut. Blame the firmware only if this happens repeatedly.
         before = sum(
             (each.firmware, each.reason) == (pending.firmware, _UNEXPLAINED) for each in self.record.failures
         )

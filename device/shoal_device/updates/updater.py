@@ -1,4 +1,4 @@
-"""Executes update requests, one at a time, and concludes the trial of a new version."""
+"""Executes update requests one at a time, and confirms or rolls back a version that is on trial."""
 
 from __future__ import annotations
 
@@ -25,15 +25,18 @@ from shoal_device.updates.record import Contacts, Objection, Pending, UpdateReco
 from shoal_device.updates.steps import UpdateSteps
 
 STEADY_S: Final = 10
-"""How long a new version must pass the gate without a restart of its store."""
+"""How long a new version must pass the health checks, with no restart of the store, to be confirmed."""
 GIVE_UP_S: Final = TRIAL_S - 60
-"""The agent ends a trial before init does, because the agent can record a more precise reason."""
+"""The uptime at which the agent rolls back a failing version.
+
+This is before init's own deadline, because the agent can record a more precise reason.
+"""
 
 
 def open_steps(
     paths: BoardPaths, system: SystemStatus, selector: SlotSelector, report: Callable[[str], None]
 ) -> UpdateSteps:
-    """The steps for this boot, with their record on the data partition. Blocks. Raises OSError."""
+    """Load the update record, and return the `UpdateSteps` for this boot. Blocks. Raises OSError."""
     record = UpdateRecord()
     try:
         with suppress(FileNotFoundError):
@@ -48,9 +51,9 @@ def open_steps(
 
 
 class Updater:
-    """Runs updates; its calls raise ShoalError and OSError.
+    """Runs firmware updates. The methods raise ShoalError and OSError.
 
-    `advance` has to be called regularly, and does the long work.
+    Call `advance` regularly: it does the slow work, such as writing a slot.
     """
 
     def __init__(self, paths: BoardPaths, steps: UpdateSteps, engine: UpdateEngine, gate: Gate) -> None:
@@ -72,7 +75,7 @@ class Updater:
         )
 
     async def install(self, system: SystemStatus, bundle: Path, wanted: InstallBundle) -> None:
-        """Check a bundle, and have it written in the background. If it is refused, nothing has changed."""
+        """Validate a bundle, and queue it for `advance` to write. A refused bundle changes nothing."""
         async with self._exclusive():
             self._steps.admit(wanted.sha256, force=wanted.force)
             signed = await asyncio.to_thread(self._engine.verify, bundle)
@@ -111,7 +114,7 @@ class Updater:
                 await self._restart(system)
 
     async def advance(self, system: SystemStatus, uptime_s: float) -> None:
-        """Write the bundle that was accepted, or examine the version that is being tried."""
+        """Write the queued bundle if there is one, or else run the health checks of the version on trial."""
         async with self._lock:
             if self._to_write is not None:
                 await self._write(system, *self._to_write)
@@ -153,7 +156,7 @@ class Updater:
             await self._confirm()
             return
         if system.store_ready and await self._why_unreadable(self.status().previous):
-            await self._confirm()  # a feature level was confirmed during the trial, so there is no way back
+            await self._confirm()  # the previous version can no longer read the data
             return
         self._waiting_for = (
             objection.reason if objection else f"The store has to keep working for {STEADY_S} s."
@@ -163,7 +166,7 @@ class Updater:
             await self._fall_back(msgspec.structs.replace(objection, log=log))
 
     async def _examine_engine(self) -> Objection | None:
-        """A version that cannot be updated would be the last one that the board ever gets."""
+        """Return an objection if this version cannot install updates, since it could then never be replaced."""
         if not self._engine_works:
             try:
                 await asyncio.to_thread(self._engine.check)
@@ -182,7 +185,7 @@ class Updater:
     async def _fall_back(self, objection: Objection) -> None:
         try:
             await asyncio.to_thread(self._steps.give_up, objection)
-        finally:  # the new version may be the reason why the card cannot be written
+        finally:  # restart even if saving fails, as the new version may cause that failure
             await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:

@@ -1,8 +1,8 @@
 """`shoal cluster add --adopt`: copy the events of a standalone node into a cluster.
 
-The directory is locked while it is read, so that no events are added meanwhile. Events keep their ids, so that a
-retry after a failure stores nothing twice. Every event is read back from the cluster and compared by digest before
-the directory moves.
+The node's data directory is locked while it is read, so that no events are added meanwhile. Events keep their ids, so a
+retry after a failure stores nothing twice. Every event is read back from the cluster and compared by digest. Only then
+is the data directory renamed.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ class Adopted:
 async def adopt(data_dir: Path, target: Target) -> Adopted:
     """Copy all stores of a stopped node to the cluster, verify the copy, and move the directory aside.
 
-    Nothing is written until all streams have been checked. Raises NotFound, DataDirLocked, AlreadyExists for streams
-    that the cluster has with other events, InvalidRequest, Failure.
+    No event is written until all streams have been checked. Raises AlreadyExists if the cluster has different events in
+    a stream with the same id. Also raises NotFound, DataDirLocked, InvalidRequest and Failure.
     """
     await asyncio.to_thread(require_board, data_dir)
-    # In cluster mode, a former member is read as it is and does not become a leader.
+    # Open in cluster mode, so that a former member's data is read unchanged and the node does not make itself leader.
     config = Config(data_dir=data_dir, mode="cluster", telemetry_handlers=(), stores=(StoreConfig("main"),))
     counted = [0, 0, 0]
     digest = hashlib.sha256()
@@ -83,7 +83,7 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 
 
 async def _require_no_member(node: Node, target: Target) -> None:
-    """Raise InvalidRequest if the directory belongs to a member, which only needs to be started again."""
+    """Raise InvalidRequest if the data belongs to a stopped member of this cluster, which just needs a restart."""
     info = node.info()
     async with open_cluster(target) as client:
         view = best_view(views(await client.ask_all()))
@@ -142,7 +142,10 @@ class _StoreCopy:
         return taken
 
     async def _is_continuation(self, stream: str) -> bool:
-        """Whether one stream is a prefix of the other. Only the last event of the shorter stream is compared."""
+        """Return whether the local and the remote stream agree, that is, one is a prefix of the other.
+
+        Only the events at the last version of the shorter stream are compared.
+        """
         theirs = await self._remote.streams.get_version(stream)
         last = max(0, min(theirs, await self._local.streams.get_version(stream, consistency="local")))
         try:
@@ -207,7 +210,10 @@ class _StoreCopy:
         await self._remote.streams.append(stream, page[0].version - 1, events)
 
     async def _copy_snapshots(self, stream: str) -> int:
-        """Copy only the snapshots that the cluster lacks, because its own are newer."""
+        """Copy the snapshots that the cluster lacks, and return their number.
+
+        A snapshot that the cluster already has at the same version is newer, and is kept.
+        """
         found = await self._local.snapshots.list(stream, consistency="local")
         there = {snapshot.version for snapshot in await self._remote.snapshots.list(stream)}
         missing = [snapshot for snapshot in found if snapshot.version not in there]
@@ -270,7 +276,7 @@ def _metadata(of: Event | Snapshot) -> dict[str, Any] | None:
 
 
 def _new(event: Event) -> NewEvent:
-    """Turn a recorded event into one to append, keeping its payload byte for byte."""
+    """Convert a recorded event to a `NewEvent`, keeping its payload byte for byte."""
     return NewEvent(
         event.event_type,
         event.data_raw,

@@ -1,4 +1,7 @@
-"""Packs a user's program for a board. The same files give the same archive, so an interrupted upload continues."""
+"""Packs a user's program into a ZIP archive for a board.
+
+The same files always give the same archive, so an interrupted upload can be resumed.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,10 @@ def require_program(directory: Path) -> None:
 
 
 def pack(directory: Path, python: str, scratch: Path) -> Path:
-    """Write the archive, with the requirements for this version of Python, into `scratch`. Raises Failure."""
+    """Write the program's archive into `scratch`, and return its path. Raises Failure.
+
+    The archive includes the packages in requirements.txt, installed for the Python version `python`.
+    """
     directory = directory.resolve()
     entries = {path.relative_to(directory): path for path in _walk(directory, directory)}
     if (directory / "requirements.txt").is_file():

@@ -20,7 +20,7 @@ from shoal_host.arguments.options import Target
 
 RESPONSE_MS: Final = 3_000
 CHANGE_MS: Final = 20_000
-"""A membership change waits for a quorum. Adding a node also waits until that node is discovered."""
+"""The timeout for a membership change, which waits for a quorum and for a new node to be discovered."""
 CONNECT_MS: Final = 1_000
 SILENCE_MS: Final = 60_000
 """A streamed response fails if no data arrives for this long."""
@@ -104,13 +104,14 @@ class ClusterClient:
             return Asked(url, error=error)
 
     def _as_safe(self, url: str) -> bool:
-        """Whether `url` is as secure as the given URLs. A token meant for TLS is never sent in clear text."""
+        """Return whether the token may be sent to `url`. If all configured URLs use HTTPS, `url` must too."""
         return not self._tls or url.startswith("https:")
 
     async def change(self, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
-        """Ask the leader to change the cluster. If the outcome is unknown, poll the views until `done` accepts one.
+        """Ask the leader to change the cluster, and return its view afterwards. Raises ShoalError.
 
-        An unknown outcome is normal when the leader removes itself. Raises ShoalError.
+        If the outcome is unknown, poll until `done` returns True for a leader's view. An unknown outcome is normal when
+        the leader removes itself.
         """
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         try:
@@ -127,7 +128,7 @@ class ClusterClient:
             raise
 
     async def feature_level(self) -> dict[str, Any]:
-        """Which feature level is in force, and what the latest one changes. Raises ShoalError."""
+        """Return the active feature level, and what the latest level would change. Raises ShoalError."""
         try:
             level = await self.by_leader(Outgoing("GET", "/v1/cluster/level"))
         except NotFound as error:
@@ -174,7 +175,7 @@ class ClusterClient:
         return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
 
     async def take_back(self, store: str, correction_id: str) -> None:
-        """Undo a correction. It is no error if it does not exist. Raises ShoalError."""
+        """Undo a time correction. Does nothing if the correction does not exist. Raises ShoalError."""
         await self.by_leader(Outgoing("DELETE", f"{_corrections(store)}/{quote(correction_id, safe='')}"))
 
     async def post(self, url: str, what: str, body: dict[str, Any]) -> View:

@@ -1,7 +1,7 @@
-"""Finds the subscriptions that a new row may match, among those that wait for new events.
+"""An index of the subscriptions that wait for new events, used to find those that a new row may match.
 
-An append is looked up by its stream, type and tags, so its cost does not depend on subscriptions that wait for other
-events.
+Each new row is looked up by its stream, type and tags. Subscriptions that wait for other events therefore add nothing
+to the cost of an append.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ for a stream id), or ("any", "").
 
 
 class Listener(Protocol):
-    """Waits for new rows."""
+    """A subscriber that `WakeupIndex` notifies of new rows."""
 
     def receive(self, row: Row) -> None:
-        """Called for a row that may match, possibly more than once."""
+        """Handle a new row that may match. The same row may be delivered more than once."""
 
 
 REMEMBERED: Final = 8_192
-"""How many stream ids and matches are cached before the cache is cleared."""
+"""The limit on stream ids plus matches in the `Patterns` cache. The cache is cleared when it exceeds this."""
 SPARE: Final = 64
-"""How many patterns without a listener stay compiled, because their consumers often return soon."""
+"""How many unused patterns stay compiled. They are kept because a consumer often comes back soon."""
 
 
 class Patterns:
@@ -44,7 +44,7 @@ class Patterns:
         self._size = 0
 
     def want(self, pattern: str) -> None:
-        """Add a pattern. It is kept as long as it is in `wanted`."""
+        """Compile and add a pattern. The pattern is kept at least as long as it is in `wanted`."""
         if pattern in self._known:
             return
         if len(self._known) >= 2 * len(self._wanted) + SPARE:
@@ -53,7 +53,7 @@ class Patterns:
         self._forget()
 
     def of(self, stream_id: str) -> Sequence[str]:
-        """The known patterns that match. Some of them may not be wanted any more."""
+        """Return the compiled patterns that match `stream_id`. Some may no longer have a listener."""
         found = self._found.get(stream_id)
         if found is None:
             found = [pattern for pattern, matches in self._known.items() if matches(stream_id)]
@@ -69,7 +69,7 @@ class Patterns:
 
 
 class WakeupIndex:
-    """The listeners by route. `join` and `leave` must not be called while a listener is being called."""
+    """Maps each route to its listeners. Do not call `join` or `leave` from a listener's `receive`."""
 
     def __init__(self) -> None:
         self._listeners: dict[str, dict[str, dict[Listener, None]]] = {
