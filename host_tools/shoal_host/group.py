@@ -53,10 +53,10 @@ COMMANDS: Final = {
     "up": "dev.up:up",
     "verify": "data.verify:verify",
 }
-"""Where each command is, below `shoal_host.commands`."""
+"""Maps each command name to its `module:attribute`, relative to the package `shoal_host.commands`."""
 
 _WRITE_USERS_FILES: Final = frozenset({"ca", "flash", "image", "keys", "mp", "ota", "provision", "qemu"})
-"""The commands whose files may be on a network share. None of them runs a node or writes to a data directory."""
+"""The commands that may write to a network share. None of them runs a node or writes to a data directory."""
 
 SECTIONS: Final = {
     "Events": {
@@ -107,7 +107,7 @@ SECTIONS: Final = {
         "completion": "Complete commands with the Tab key.",
     },
 }
-"""The contents of `shoal --help`. They are listed here so that the help is fast and imports no command."""
+"""The command list of `shoal --help`. Keeping the summaries here lets the help avoid importing any command."""
 
 _ARGUMENTS: Final = "shoal.arguments"
 
@@ -153,7 +153,7 @@ class Shoal(click.Group):
 
 @contextmanager
 def _handling_errors(ctx: click.Context) -> Iterator[None]:
-    """Print an error as one line or as one JSON document, and exit with the code for its kind."""
+    """Print any error as one line or one JSON document, and exit with the error's exit code."""
     try:
         yield
     except ShoalError as error:
@@ -167,7 +167,7 @@ def _handling_errors(ctx: click.Context) -> Iterator[None]:
         advice = f"{one_line(wrong[0])} is not UTF-8: type it in a terminal that uses UTF-8"
         ctx.exit(refuse_usage(click.UsageError(advice, ctx), as_json=wants_json(ctx)))
     except BrokenPipeError:
-        _discard_stdout()  # the reader has seen enough, as `head` does
+        _discard_stdout()  # the reader of the pipe, such as `head`, has exited
         ctx.exit(0)
     except OSError as error:
         ctx.exit(refuse_system(error, as_json=wants_json(ctx)))
@@ -176,7 +176,7 @@ def _handling_errors(ctx: click.Context) -> Iterator[None]:
 
 
 def _is_utf8(argument: str) -> bool:
-    """Whether an argument was valid UTF-8. Python represents invalid bytes as lone surrogates."""
+    """Return whether a command-line argument was valid UTF-8. Python decodes invalid bytes to lone surrogates."""
     return not any("\ud800" <= char <= "\udfff" for char in argument)
 
 

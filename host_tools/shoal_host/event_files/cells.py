@@ -21,15 +21,19 @@ NO_READING: Final = re.compile(
 _SIGNS: Final = {"point": ".", "comma": ","}
 _THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
 _WITH_COMMA: Final = re.compile(r"-?[0-9]+,([0-9]{1,2}|[0-9]{4,})")
-"""A number whose comma must be a decimal comma. Before exactly three digits, a comma may separate thousands."""
+"""Matches a number whose comma must be a decimal comma.
+
+A comma before exactly three digits is not matched, because it may be a thousands separator.
+"""
 
 
 def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable[[str], str | None]:
-    """Returns a function that converts a cell to a JSON number, or raises ValueError.
+    """Return a function that converts a cell to the text of a JSON number, or raises ValueError.
 
-    The function returns None for an empty cell and for a word that means "no reading". `decimal` is `point` or
-    `comma`. If it is None, the point is assumed, and 1.500 is refused as ambiguous unless commas separate the cells,
-    because locales that write 1.500 for 1500 use another separator.
+    The function returns None for an empty cell and for a word that means "no reading". `decimal` names the decimal
+    separator: `point`, `comma`, or None to assume a point. With None, a number such as 1.500 is refused, because it
+    could mean 1500. It is accepted in a comma-separated table (`with_commas_between`), since locales that write 1.500
+    for 1500 do not separate cells with commas.
     """
     sign = _SIGNS[decimal or "point"]
     number = re.compile(rf"-?(0|[1-9][0-9]*)({re.escape(sign)}[0-9]+)?([eE][+-]?[0-9]+)?")
@@ -54,5 +58,5 @@ def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable
 
 
 def shown(text: str) -> str:
-    """Returns a cell quoted and shortened for a message."""
+    """Return a cell's text, quoted and shortened for use in a message."""
     return one_line(repr(text if len(text) <= 80 else text[:77] + "..."))

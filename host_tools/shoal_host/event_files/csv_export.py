@@ -22,20 +22,26 @@ OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")
 COLUMNS: Final = 16_384
 """The maximum number of columns in a spreadsheet."""
 MEMORY_BYTES: Final = 16 * 1024 * 1024
-"""Larger tables are buffered in a temporary file until all column names are known."""
+"""The size above which rows are buffered in a temporary file instead of in memory."""
 TEXT_AT_ONCE: Final = 64 * 1024
 
 _BEFORE_FORMULA: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
 )
-"""The positions that need an apostrophe to prevent a formula. A spreadsheet that expects semicolons or tabs ignores
-the quotes around a cell, so for it a cell can also begin after one of these characters or after a line break."""
+"""Matches each position where an apostrophe must be inserted so that a spreadsheet sees no formula.
+
+A spreadsheet that expects semicolons or tabs as separators ignores the quotes around a cell. It can therefore start a
+new cell after any semicolon, tab or line break.
+"""
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class EventTable:
-    """Collects events, then writes them. The header needs all events, because each one may add a field."""
+    """Buffers events, and then writes them as CSV.
+
+    The header cannot be written until all events are known, because any event may add a column.
+    """
 
     def __init__(self) -> None:
         self._columns = dict.fromkeys(OWN_COLUMNS)
@@ -46,7 +52,7 @@ class EventTable:
         self._rows.close()
 
     def take(self, events: Iterable[Event]) -> None:
-        """Keep these events for the table. Raises InvalidRequest if they have too many different fields."""
+        """Add `events` to the table. Raises InvalidRequest if they have too many different fields."""
         for event in events:
             row = _row(event)
             self._columns.update(dict.fromkeys(row))
@@ -88,7 +94,10 @@ def _row(event: Event) -> dict[str, object]:
 
 
 def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, object]]:
-    """Yields the fields of an object. Nested fields are named `outer.inner`, and `{"$sum": 3}` becomes 3."""
+    """Yield an object's fields as (name, value) pairs, naming nested fields `outer.inner`.
+
+    An aggregation operator such as `{"$sum": 3}` is replaced by its value.
+    """
     for key, tagged in data.items():
         tag = read_tag(tagged)
         value = tag.value if isinstance(tag, (Sum, Overwrite)) else tagged
@@ -105,5 +114,5 @@ def _cell(value: object) -> object:
 
 
 def _as_text(text: str) -> str:
-    """Escapes a text so that no spreadsheet treats it as a formula."""
+    """Escape `text` so that no spreadsheet treats it as a formula."""
     return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)

@@ -29,11 +29,13 @@ CREATE TABLE chained (digest BLOB, version INTEGER, id TEXT, PRIMARY KEY (digest
 
 
 def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Record]:
-    """Yields the records, with a generated id for each event that has none.
+    """Yield the records, with a generated id for each event that has none.
 
-    Each id is a hash of the event and the previous id, starting from the stream id. So a file that was truncated,
-    corrected or extended keeps the ids of its unchanged beginning, and equal events have different ids. Rows with
-    times are stored under the ids of `RowIds`, and need chained ids only to recognise what an earlier release imported.
+    Each id is a hash of the event and the previous id; the chain starts from the stream id. Equal events therefore get
+    different ids. If a file is truncated, corrected or extended, the events before the first change keep their ids.
+
+    Rows with a time column are stored under ids from `RowIds` instead. Their chained ids serve only to recognise rows
+    that an earlier release imported.
     """
     last = uuid5(_NAMESPACE, stream_id)
     for record in records:
@@ -47,11 +49,12 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
 
 
 class RowIds:
-    """Makes the id of a row from its stream, its time, its content, and the number of equal rows before it.
+    """Derives each row's event id from its stream, time and content, and the number of equal rows before it.
 
-    Earlier releases gave rows chained ids. A row that is already stored under such an id keeps it, so the stream is
-    read once over the time range of the rows. Equal rows may be anywhere in a file, so they are counted in a
-    temporary database, which SQLite moves to the disk when it grows.
+    Earlier releases took the ids from `with_chained_ids`. A row that is already stored under such an id keeps that id.
+    To find these rows, the stream is read once over the time range of the file.
+
+    Equal rows may be anywhere in a file, so they are counted in a temporary SQLite database, which spills to disk.
     """
 
     def __init__(self, stream_id: str) -> None:
@@ -68,7 +71,7 @@ class RowIds:
         self._db.close()
 
     async def identified(self, streams: Streams, events: Sequence[NewEvent]) -> list[NewEvent]:
-        """Returns the events of the next rows, with their ids."""
+        """Return `events`, the next batch of rows from the file, with their event ids set."""
         times = [parse_timestamp(event.occurred_at, "occurred_at") for event in events]
         await self._cover(streams, Span(min(times), max(times)))
         return [
@@ -93,7 +96,7 @@ class RowIds:
         return str(UUID(bytes=bytes(raw)))
 
     async def _cover(self, streams: Streams, span: Span) -> None:
-        """Record the chained ids in the parts of `span` that have not been read yet."""
+        """Read the stream's events in the unread parts of the time range `span`, and record their chained ids."""
         read = self._read or Span(span.since_us, span.since_us - 1)
         self._read = Span(min(span.since_us, read.since_us), max(span.until_us, read.until_us))
         for since_us, until_us in ((span.since_us, read.since_us - 1), (read.until_us + 1, span.until_us)):

@@ -16,13 +16,16 @@ from shoal_host.event_files.records import Record
 from shoal_host.terminal.exits import one_line
 
 MakeEvent = Callable[[bytes, str], NewEvent]
-"""Creates an event from JSON. The second argument names its place in the file, for error messages."""
+"""A function that creates an event from JSON text.
+
+The second argument is the text's location in the file, for error messages.
+"""
 
 _MARK: Final = re.compile(rb'["\[\]{},]')
 _REST_OF_TEXT: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
 _BLANK: Final = re.compile(rb"\s*")
 _TABLE: Final = re.compile(rb"[^\[{]*[,;\t][^\[{]*")
-"""The column names of a table, as opposed to objects and arrays."""
+"""Matches a line that looks like a CSV or TSV header rather than a JSON object or array."""
 _ONE_ARRAY: Final = "--format jsonl reads each line as one value, also where it is an array"
 
 
@@ -36,7 +39,7 @@ class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def whole_event(raw: bytes, place: str) -> NewEvent:
-    """Returns the event that a JSON object describes. Raises InvalidRequest."""
+    """Return the event that the JSON object `raw` describes. Raises InvalidRequest."""
     read_json(raw, place)
     try:
         whole = msgspec.json.decode(raw, type=_WholeEvent)
@@ -49,7 +52,7 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
 
 
 def event_of(common: NewEvent) -> MakeEvent:
-    """Returns a function that copies `common` with the given JSON as its data, exactly as written."""
+    """Return a function that makes a copy of the event `common` with the given JSON, verbatim, as its data."""
 
     def make(raw: bytes, place: str) -> NewEvent:
         read_json(raw, place)
@@ -61,11 +64,13 @@ def event_of(common: NewEvent) -> MakeEvent:
 def read_json_events(
     lines: Lines, make: MakeEvent, *, arrays: bool, of_file: bool = False
 ) -> Iterator[Record]:
-    """Yields the events of JSON lines, or of one array that holds them all. Raises InvalidRequest.
+    """Yield the events in JSON Lines input or in a single JSON array. Raises InvalidRequest.
 
-    With `arrays`, a file that begins with `[` is such an array. Otherwise an array on a single line is one value, and
-    only an array that spans lines holds several events. A truncated last line is left out if `of_file` is true. From
-    a pipe it is refused, because the program that wrote it has failed.
+    If `arrays` is true, input that begins with `[` is read as an array of events. Otherwise only an array that spans
+    several lines is read that way, and an array on a single line is the data of one event.
+
+    A truncated last line is skipped if the input is a file (`of_file`). If the input is a pipe, such a line is an
+    error, because it means that the writing program has failed.
     """
     if lines.beginning(0 if arrays else LINE_BYTES).lstrip().startswith(b"[") and (
         arrays or not _is_json(lines.beginning())
@@ -91,15 +96,15 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
                 error.add_note("a table needs --format csv")
             raise
         if (lines.follows_zeros or not lines.has_end) and line.strip()[-1:].isdigit():
-            lines.warn_of_missing_part()  # only a number is still JSON when a part of it is missing
+            lines.warn_of_missing_part()  # a bare number is still valid JSON when truncated
         began = True
         yield Record(lines.number, event)
 
 
 def _is_cut(line: bytes) -> bool:
-    """Whether the line is the beginning of a JSON value."""
-    text = line.decode(errors="ignore")  # it may end within a character
-    for rest in ("", "0"):  # or within a number
+    """Return whether `line` is a truncated JSON value."""
+    text = line.decode(errors="ignore")  # the line may end in the middle of a character
+    for rest in ("", "0"):  # "0" completes a truncated number
         try:
             msgspec.json.decode(text + rest)
         except (msgspec.DecodeError, RecursionError) as error:
@@ -117,7 +122,7 @@ def _is_json(raw: bytes) -> bool:
 
 
 def _elements(pieces: Iterable[bytes], line: int) -> Iterator[tuple[int, bytes]]:
-    """Yields the line number and the raw text of each element of the array that begins in `line`."""
+    """Yield the line number and raw text of each element of the array that starts on line number `line`."""
     array = _Array(line)
     for piece in pieces:
         yield from array.feed(piece)
@@ -126,19 +131,25 @@ def _elements(pieces: Iterable[bytes], line: int) -> Iterator[tuple[int, bytes]]
 
 
 class _Array:
-    """Splits a JSON array that arrives in pieces. It buffers at most one element and the current piece."""
+    """Splits a JSON array into elements as its text arrives in pieces.
+
+    At most one element and the current piece are buffered.
+    """
 
     def __init__(self, line: int) -> None:
         self.closed = False
         self._line = line
         self._held = bytearray()
-        self._start = 0  # where the current element begins in `_held`; `_line` is its line number
+        self._start = 0  # the current element's offset in `_held`; `_line` is its line number
         self._at = 0  # how far `_held` has been scanned
         self._depth = 0
         self._in_text = False
 
     def feed(self, piece: bytes) -> Iterator[tuple[int, bytes]]:
-        """Yields the elements that end in `piece`. Raises InvalidRequest for huge elements or text after the array."""
+        """Yield the line number and text of each element that ends in `piece`.
+
+        Raises InvalidRequest if an element is too large, or if text follows the array.
+        """
         del self._held[: self._start]
         self._held += piece
         self._at -= self._start
@@ -160,7 +171,7 @@ class _Array:
             raise InvalidRequest(f"line {self._line} begins a value that is larger than any event may be")
 
     def _next_mark(self) -> bytes:
-        """Returns the next bracket or comma outside strings and moves past it. Returns b"" if none has arrived."""
+        """Consume and return the next bracket or comma outside a string, or return b"" if none is buffered."""
         while True:
             if self._in_text:
                 self._at = _REST_OF_TEXT.match(self._held, self._at).end()  # type: ignore[union-attr]  # it may be empty
@@ -178,7 +189,7 @@ class _Array:
             self._in_text = True
 
     def _element(self, end: int) -> Iterator[tuple[int, bytes]]:
-        """Yields the element that ends before `end`, unless an extra comma left it empty."""
+        """Yield the element that ends at offset `end`, unless it is empty because of an extra comma."""
         self._skip_blank()
         element = bytes(self._held[self._start : end])
         if element:
@@ -187,7 +198,7 @@ class _Array:
         self._start = end + 1
 
     def _skip_blank(self) -> None:
-        """Move the start of the element to its first character."""
+        """Advance `_start` past the white space before the current element."""
         blank = _BLANK.match(self._held, self._start)
         if blank is not None:
             self._line += blank[0].count(b"\n")

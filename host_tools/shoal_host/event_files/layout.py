@@ -1,4 +1,4 @@
-"""Finds the column names in the first lines of a table, with titles above them and rows of units below."""
+"""Finds a table's header row, which may have title lines above it and rows of units below it."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.times import zones_in
 
 FIRST_LINES: Final = 200
-"""The column names must be within this many lines."""
+"""The number of lines at the start of a file that are searched for the header row."""
 UNIT_ROWS: Final = 3
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs"}
 _SEPARATOR_LINE: Final = re.compile(rb'\s*"?sep=(.)"?\s*')
-"""A first line in which Excel finds the separator."""
+"""Matches a first line such as `sep=;`, which tells Excel the separator."""
 _MARK: Final = "\ufeff"
-"""The byte-order mark of a file that was concatenated to another one."""
+"""The byte-order mark, which appears in the middle of the input when files were concatenated."""
 _VALUE: Final = re.compile(r"[-+\u2212]?[.,]?\d[\d.,eE+-]*$|\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d")
-"""A number, a date or a time, as opposed to a name or a unit."""
+"""Matches a number, a date or a time, as opposed to a column name or a unit."""
 _TIME: Final = re.compile(r"\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d|\d{10}")
 _TIME_NAME: Final = re.compile(r"time|date|zeit|datum|heure|hora|fecha|tijd|\bts\b|_at\b", re.IGNORECASE)
 _TIME_UNIT: Final = re.compile(r"local|iso|unix|epoch|(milli)?sec|yy|hh|jj", re.IGNORECASE)
@@ -42,25 +42,25 @@ class TableForm(NamedTuple):
 
     separator: str | None = None
     type_column: str | None = None
-    time_columns: Sequence[str] = ()  # their cells are joined by spaces
-    number_columns: Sequence[str] = ()  # with `*` and `?`
+    time_columns: Sequence[str] = ()  # the cells of these columns are joined with spaces
+    number_columns: Sequence[str] = ()  # may contain the wildcards `*` and `?`
     time_format: str | None = None
     time_zone: tzinfo | None = None
     decimal: str | None = None
 
     @property
     def own_columns(self) -> list[str]:
-        """The columns that give an event's type and time, and so are not part of its data."""
+        """The columns that supply an event's type and time, and are therefore left out of its data."""
         return [*filter(None, [self.type_column]), *self.time_columns]
 
     @property
     def literal_names(self) -> list[str]:
-        """The names of columns that were given without wildcards."""
+        """The column names in these options that contain no wildcards."""
         return [*self.own_columns, *(name for name in self.number_columns if not {"*", "?"} & set(name))]
 
 
 class Layout(NamedTuple):
-    """Where a table begins. `first_row` is its first row of data, or empty if there is none."""
+    """The structure of a table's first lines. `first_row` is the first data row, or [] if there is none."""
 
     title_lines: int
     separator: str
@@ -69,7 +69,7 @@ class Layout(NamedTuple):
 
 
 class _Header(NamedTuple):
-    """A row that may have the column names, and the rows below it."""
+    """A candidate for the header row, together with the rows below it."""
 
     at: int
     separator: str
@@ -78,23 +78,26 @@ class _Header(NamedTuple):
 
     @property
     def fitting(self) -> int:
-        """How many rows directly below have a cell for each name, and a name for each cell."""
+        """The number of consecutive rows below the header that have exactly one cell per column name."""
         return sum(1 for _ in takewhile(self._fits, self.below))
 
     @property
     def fits_all(self) -> bool:
-        """Whether all rows fit, apart from a last one that is cut short."""
+        """Whether all rows below match the header's columns. The last row may have too few cells."""
         misfits = self.below[self.fitting :]
         return not misfits or (len(misfits) == 1 and len(misfits[0]) < len(self.names))
 
     @property
     def has_values(self) -> bool:
-        """Whether a name is a number, a date or a time, which suggests a title such as `Serial,12345`."""
+        """Whether any of `names` is a number, a date or a time, which suggests a title such as `Serial,12345`."""
         return any(map(_VALUE.match, self.names))
 
     @property
     def first_values(self) -> list[str]:
-        """The first row that has a number, a date or a time and follows at most some rows of units; or else []."""
+        """The first row below the header that contains a number, a date or a time, or [] if there is none.
+
+        Only the first `UNIT_ROWS` + 1 rows are searched.
+        """
         rows = (fitted(row, self.names) for row in self.below[: UNIT_ROWS + 1])
         return next((row for row in rows if any(map(_VALUE.match, row))), [])
 
@@ -106,19 +109,22 @@ class _Header(NamedTuple):
 
 
 def cleaned(row: list[str]) -> list[str]:
-    """Returns the cells without the white space around them."""
+    """Return the cells without surrounding white space or a byte-order mark."""
     return [cell.strip().removeprefix(_MARK) for cell in row]
 
 
 def fitted(cells: list[str], names: list[str]) -> list[str]:
-    """Returns one cell per name if the rows differ only in trailing separators, and otherwise `cells` unchanged."""
+    """Pad or trim `cells` to the length of `names`, if the two rows differ only in trailing empty cells.
+
+    Otherwise return `cells` unchanged.
+    """
     if len(cells) == len(names) or any(cells[len(names) :]) or any(names[len(cells) :]):
         return cells
     return (cells + [""] * len(names))[: len(names)]
 
 
 def places(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> list[int]:
-    """Returns the indexes of the matching columns. Letter case is ignored unless some column matches exactly."""
+    """Return the indexes of the `names` that match `pattern`, ignoring case if none matches exactly."""
     for spelled in (str, str.casefold):
         matches = compile_wildcard(spelled(pattern)) if wildcards else spelled(pattern).__eq__
         if found := [at for at, name in enumerate(names) if name and matches(spelled(name))]:
@@ -127,7 +133,7 @@ def places(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> li
 
 
 def find_layout(lines: Lines, form: TableForm) -> Layout:
-    """Returns the layout of the table. Only a `sep=` line is consumed from `lines`. Raises InvalidRequest."""
+    """Detect the table's layout by peeking at `lines`. Only a `sep=` line is consumed. Raises InvalidRequest."""
     if declared := _SEPARATOR_LINE.fullmatch(lines.beginning()):
         next(lines)
         form = form._replace(separator=declared[1].decode("latin-1"))
@@ -138,7 +144,7 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
         if header is None or (header.has_values and not header.first_values):
             continue
         if header.fits_all and header.fitting > _unit_rows(header, form):
-            break  # rows from a pipe are stored as they come, so do not wait for more than is needed
+            break  # do not wait for more lines, because rows from a pipe should be stored promptly
     if header is None:
         return _without_header(sample, form)
     found = _separators(sample[header.at], form)
@@ -153,19 +159,26 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
 
 
 def _without_header(sample: list[str], form: TableForm) -> Layout:
-    """Returns the most likely layout when a named column is missing, so that the error lists the right names."""
+    """Return the most likely layout of a table in which no header has the requested columns.
+
+    The error message can then list the column names that the table does have.
+    """
     header = _best(sample, TableForm(form.separator))
     return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
 
 
 def _best(sample: list[str], form: TableForm) -> _Header | None:
-    """The first header that all rows fit and that is not a title, or else the one that most rows fit."""
+    """Return the best candidate for the header row in `sample`, or None if there is no candidate.
+
+    The best is the first candidate that all rows match and that is not a title. Failing that, it is the candidate that
+    the most rows match.
+    """
     best = None
     for header in _headers(sample, form):
         if best is not None and header.names == best.names:
-            break  # the names are repeated, so the rows above are data
+            break  # this row repeats the header, so the rows in between are data
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
-            continue  # the other separator is inside a cell
+            continue  # this candidate's separator is just a character inside a cell
         if header.fits_all and (header.fitting or best is None or form.literal_names):
             best = header
             if not _may_be_title(header):
@@ -176,18 +189,21 @@ def _best(sample: list[str], form: TableForm) -> _Header | None:
 
 
 def _may_be_title(header: _Header) -> bool:
-    """Whether a header that all rows fit could still be a title above the real column names."""
+    """Return whether `header` could be a title above the real column names, although all rows match it."""
     has_words_below = any(not any(map(_VALUE.match, row)) for row in header.below[:UNIT_ROWS])
     return _could_be_data(header.names) and (header.has_values or has_words_below)
 
 
 def _could_be_data(row: list[str]) -> bool:
-    """Whether a row has several cells and is not a comment. A lone `#` names a column of row numbers."""
+    """Return whether a row has several non-empty cells and is not a `#` comment.
+
+    A first cell that is just `#` is the name of a column of row numbers, not a comment.
+    """
     return sum(map(bool, row)) > 1 and (row[0] == "#" or not row[0].startswith("#"))
 
 
 def _headers(sample: list[str], form: TableForm) -> Iterator[_Header]:
-    """The rows that have all columns of `form`, and above which there are only titles."""
+    """Yield the header candidates: rows that contain all columns named in `form` and follow only titles."""
     above: list[list[str]] = []  # the earlier rows with several cells, which could be data
     is_first, first_match = True, None
     for at, line in enumerate(sample):
@@ -222,10 +238,10 @@ def _has_columns(names: list[str], form: TableForm) -> bool:
 
 
 def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool) -> bool:
-    """Whether the rows `above` are clearly titles.
+    """Return whether the rows `above` the candidate `header` are clearly titles.
 
-    A row of data can consist of words too, and the rows before it must never be dropped. So it is not enough that
-    more rows fit this header than an earlier one.
+    A data row that consists of words can look like a header, and choosing it would drop the data above it. So it is not
+    enough that more rows match this candidate than an earlier candidate.
     """
     names, values = header.names, header.first_values
     if header.has_values or any(map(NO_READING.fullmatch, names)):
@@ -256,17 +272,18 @@ def _separators(line: str, form: TableForm) -> list[str]:
 
 
 def _rows(sample: list[str], separator: str) -> Iterator[list[str]]:
-    with suppress(csv.Error):  # it is reported with its line when the table is read
+    with suppress(csv.Error):  # the error is reported later, when the table is read
         yield from filter(any, map(cleaned, csv.reader(sample, delimiter=separator, skipinitialspace=True)))
 
 
 def _unit_rows(header: _Header, form: TableForm) -> int:
-    """How many rows directly below the names describe the columns."""
+    """Return the number of rows directly below the header that contain units instead of data."""
     rows = header.below[: min(header.fitting, UNIT_ROWS + 1)]
     count = sum(1 for _ in takewhile(lambda row: _has_units(row, header, form), rows[:UNIT_ROWS]))
     if form.time_columns or form.number_columns:
         return count
-    # All columns are text, so only numbers below them show that words such as "m" are units.
+    # No column was declared as a number or a time, so a word such as "m" may be data. Treat the rows as units only if
+    # the next row contains a number, a date or a time.
     return count if any(_VALUE.match(cell) for row in rows[count : count + 1] for cell in row) else 0
 
 
@@ -281,13 +298,16 @@ def _has_units(row: list[str], header: _Header, form: TableForm) -> bool:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
-    if all(map(NO_READING.fullmatch, words)):  # a dash stands for no unit as well as for no reading
+    if all(map(NO_READING.fullmatch, words)):  # a dash can mean "no unit" or "no reading"
         return bool(others) and not any(others) and set(words) == {"-"}
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
 
 
 def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values: list[str]) -> bool:
-    """Whether a row has units. A row of data whose time is missing has none, and is refused later."""
+    """Return whether `row` is a row of units, given the text `time` in its time columns.
+
+    A data row that merely lacks its time does not qualify, and is refused later.
+    """
     if _VALUE.fullmatch(time.strip()) or re.search(
         r"\d\d", re.sub(r"[+\u2212-]\d\d?:?\d\d\b|(UTC|GMT) ?.[\d:]+|8601|1970|24 ?h", "", time)
     ):

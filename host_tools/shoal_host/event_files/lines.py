@@ -13,19 +13,20 @@ from shoal.system.text_files import beginning_of_text
 from shoal_host.event_files.cells import shown
 
 LINE_BYTES: Final = 64 * 1024 * 1024
-"""This is larger than any event may be. A longer line is refused, so that it cannot fill the memory."""
+"""The maximum length of a line, which bounds memory use. It exceeds the size of any valid event."""
 _READ_BYTES: Final = 256 * 1024
 _ZEROS: Final = re.compile(rb"\0+")
 
 
 class Lines:
-    """Iterates over the lines of `source`, without line ends or a byte-order mark. `number` is the last line's number.
+    """Iterates over the lines of `source`, without line ends or a byte-order mark.
 
-    Only one chunk and at most one more line are held in memory. Raises InvalidRequest if the source is not text, or
-    if a line is longer than `LINE_BYTES`.
+    `number` is the number of the line most recently returned. Only one chunk and at most one more line are held in
+    memory. Raises InvalidRequest if the source is not text, or if a line is longer than `LINE_BYTES`.
 
-    A power cut leaves zero bytes in place of the data being written. They are left out, together with the beginning of
-    their line, and `warn` is called. In a `growing` file, a last line without an end is held back.
+    After a power cut, a file may contain zero bytes in place of the data that was being written. These bytes and the
+    text before them on the same line are skipped, and `warn` is called. If the file is still being written (`growing`),
+    an unterminated last line is not returned.
     """
 
     def __init__(self, source: BinaryIO, warn: Callable[[str], None], *, growing: bool = False) -> None:
@@ -33,7 +34,8 @@ class Lines:
         self.warn = warn
         self.growing = growing
         self.has_end = True  # whether the last line returned had a line end
-        self.follows_zeros = False  # whether that line followed zero bytes, and so may lack its beginning
+        # Whether the last line returned followed zero bytes and may lack its start.
+        self.follows_zeros = False
         self._last_has_end = True
         self._ended = False
         self._read = getattr(source, "read1", source.read)
@@ -68,7 +70,7 @@ class Lines:
         return line
 
     def ahead(self, count: int) -> Iterator[list[bytes]]:
-        """Peeks at up to `count` lines. Yields those that have arrived, and again each time more arrive."""
+        """Peek at up to `count` lines: yield a list of the buffered lines, and a new list after each read."""
         while True:
             yield [line.rpartition(b"\0")[2] for line in islice(self._ready, count)]
             if self._ended or len(self._ready) >= count or len(self._rest) > LINE_BYTES:
@@ -76,7 +78,7 @@ class Lines:
             self._fill()
 
     def warn_of_missing_part(self) -> None:
-        """Warn that the last line returned is stored although its beginning or its end may be missing."""
+        """Warn if the line most recently returned may lack its start or its end. The line is stored anyway."""
         if not self.has_end:
             self.warn(
                 f"line {self.number} has no line end and may be half written; it is stored as it is, and --growing "
@@ -88,11 +90,11 @@ class Lines:
             )
 
     def has_more(self) -> bool:
-        """Whether a non-blank line has already arrived. This is always true while reading in `pieces`."""
+        """Return whether a non-blank line is buffered. Always returns True once `pieces` is in use."""
         return self._in_pieces or any(line.strip() for line in self._ready)
 
     def beginning(self, most: int = LINE_BYTES) -> bytes:
-        """Peeks at the next non-blank line. If it is longer than `most` bytes, only its beginning may be returned."""
+        """Peek at the next non-blank line. A line longer than `most` bytes may be returned truncated."""
         ended = False
         while True:
             while self._ready and not self._ready[0].strip():
@@ -104,7 +106,7 @@ class Lines:
             ended = not self._fill()
 
     def pieces(self) -> Iterator[bytes]:
-        """Yields the rest of the source with Unix line ends, in pieces that may begin and end anywhere."""
+        """Yield the rest of the source with Unix line ends, in pieces that may begin and end anywhere."""
         self._in_pieces = True
         while True:
             if self._ready:
@@ -114,12 +116,12 @@ class Lines:
                 yield bytes(self._rest)
                 self._rest.clear()
             if not self._fill():
-                yield from self._ready  # the last line, which had no end
+                yield from self._ready  # the last line, which had no line end
                 self._ready.clear()
                 return
 
     def _fill(self) -> bool:
-        """Read the available bytes, or wait for some. Returns False at the end of the source."""
+        """Read the available bytes, blocking if there are none. Return False at the end of the source."""
         chunk = b"" if self._ended else self._read(_READ_BYTES)
         if not self._began:
             chunk = self._begin(chunk)
@@ -131,7 +133,7 @@ class Lines:
                 self._last_has_end = False
             return False
         if b"\0" in chunk:
-            chunk = _ZEROS.sub(b"\0", chunk)  # a file that was allocated in advance may end in very many
+            chunk = _ZEROS.sub(b"\0", chunk)  # a preallocated file may end in a long run of zero bytes
         chunk = self._with_one_line_end(chunk)
         first, *others = chunk.split(b"\n")
         self._rest += first
@@ -144,17 +146,17 @@ class Lines:
 
     def _begin(self, chunk: bytes) -> bytes:
         while len(chunk) < 3 and chunk[:1] > b"\x7f" and (more := self._read(_READ_BYTES)):
-            chunk += more  # a byte-order mark may come in parts
+            chunk += more  # a byte-order mark may be split across reads
         self._began = True
         if chunk.startswith(b"\0" * 4):
-            return chunk  # no encoding of text begins like this
+            return chunk  # no text encoding starts with four zero bytes, so skip the encoding check
         try:
             return beginning_of_text(chunk)
         except ValueError as error:
             raise InvalidRequest(str(error)) from error
 
     def _with_one_line_end(self, chunk: bytes) -> bytes:
-        """Returns `chunk` with Unix line ends, even if a CRLF is split between two chunks."""
+        """Return `chunk` with Unix line ends, even if a CRLF is split between two chunks."""
         if self._after_return:
             chunk = chunk.removeprefix(b"\n")
         self._after_return = chunk.endswith(b"\r")

@@ -10,14 +10,15 @@ from shoal.types import NewEvent
 from shoal_host.event_files.cells import shown
 
 WARNINGS: Final = 100
-"""Further warnings are only counted."""
+"""The maximum number of warnings that are shown. Further warnings are only counted."""
 
 
 class Record(NamedTuple):
-    """An event, and the number of the line on which it begins.
+    """An event to import, and the number of the line on which it begins.
 
-    A record with `is_units` is not stored. Earlier releases stored it, so the ids of later events depend on it.
-    `misread` is the event with the wrong time that earlier releases gave it, by which it is recognised.
+    `is_units` marks a row of units, which is not stored. Earlier releases stored such rows, so the ids of later events
+    still depend on them. `misread` is set if earlier releases parsed the row's time incorrectly. It is the event as
+    they stored it, and serves to recognise a row that is already imported.
     """
 
     line: int
@@ -27,28 +28,28 @@ class Record(NamedTuple):
 
 
 class Report:
-    """Collects warnings and passes each to `show` immediately."""
+    """Collects an import's warnings, and passes each to the callback `show` immediately."""
 
     def __init__(self, show: Callable[[str], None] | None) -> None:
-        self.no_readings: Counter[str] = Counter()  # by column
+        self.no_readings: Counter[str] = Counter()  # the number of "no reading" cells in each column
         self.warnings: list[str] = []
         self._show = show
         self._more = 0
 
     def warn(self, text: str) -> None:
-        """Report something that was left out or is doubtful."""
+        """Record a warning about input that was skipped or is doubtful."""
         if len(self.warnings) < WARNINGS:
             self._add(text)
         else:
             self._more += 1
 
     def end(self) -> None:
-        """Report how many warnings were beyond the limit."""
+        """Add a final warning that says how many warnings were suppressed, if any."""
         if self._more:
             self._add(f"and {self._more} more warnings")
 
     def summary(self) -> str:
-        """Returns the part of the result line that counts cells without a reading, or "" if there were none."""
+        """Return a clause for the import's summary that counts the cells without a reading, or "" if none."""
         count = self.no_readings.total()
         columns = ", ".join(f"{cells} in {shown(name)}" for name, cells in self.no_readings.items())
         return (

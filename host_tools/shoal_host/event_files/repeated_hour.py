@@ -1,4 +1,4 @@
-"""When clocks go back, one hour occurs twice. This module uses the order of the rows to tell the two apart."""
+"""Uses the order of rows to resolve local times in the hour that repeats when daylight saving time ends."""
 
 from __future__ import annotations
 
@@ -14,30 +14,36 @@ from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.times import EPOCH
 
 HELD_ROWS: Final = 1_000_000
-"""The maximum number of rows of the repeated hour that are buffered until a later row arrives."""
+"""The maximum number of rows that are buffered while waiting for the first row after the repeated hour."""
 
 
 class TimedRow(NamedTuple):
-    """An event, the line on which its row begins, and its time with a zone."""
+    """An event, the line on which its row begins, and its timezone-aware time."""
 
     line: int
     event: NewEvent
     when: datetime
-    misread: datetime | None = None  # the time that earlier releases may have stored instead
+    misread: datetime | None = None  # the wrong time that earlier releases may have stored
 
     @property
     def since_epoch(self) -> timedelta:
-        """The time as a comparable value. Python compares datetimes of one zone by their wall-clock time."""
+        """The time since 1970, for comparing rows.
+
+        Comparing `when` directly would be wrong, because Python compares datetimes of one zone by wall-clock time.
+        """
         return self.when - EPOCH
 
     @property
     def shift(self) -> timedelta:
-        """How much later the same local time occurred again, or zero if it occurred once."""
+        """The interval between the two occurrences of this local time, or zero if it occurred only once."""
         return self.when.replace(fold=1) - EPOCH - self.since_epoch
 
 
 class _Before(NamedTuple):
-    """The last time before the repeated hour, how many rows had it, and the step that led to it."""
+    """The most recent unambiguous timestamp before the repeated hour.
+
+    `rows` is the number of consecutive rows with that timestamp. `step` is its difference from the timestamp before it.
+    """
 
     since_epoch: timedelta
     rows: int = 1
@@ -45,7 +51,10 @@ class _Before(NamedTuple):
 
 
 def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
-    """Yields the rows with ambiguous local times resolved. Raises InvalidRequest if their order is inconclusive."""
+    """Yield the rows with ambiguous local times resolved.
+
+    Raises InvalidRequest if the order of the rows does not settle an ambiguity.
+    """
     held: list[TimedRow] = []
     before: _Before | None = None
     for row in rows:
@@ -76,7 +85,10 @@ def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
 def _disambiguated(
     held: list[TimedRow], before: _Before | None, after: timedelta | None
 ) -> list[TimedRow] | None:
-    """Assigns each row to the first or second hour so that all are in order. Returns None if that is ambiguous."""
+    """Assign each row in `held` to the first or second occurrence of the hour, so that the rows are in order.
+
+    Return the adjusted rows, or None if there is no unique assignment.
+    """
     times = [row.since_epoch for row in held]
     turns = {
         rising: [at for at, (a, b) in enumerate(pairwise(times), 1) if (b < a if rising else b > a)]
@@ -109,9 +121,10 @@ def _disambiguated(
 def _is_clock_change(
     rows: list[TimedRow], turn: int, shift: timedelta, before: _Before | None, after: timedelta | None
 ) -> bool:
-    """Whether the step back at `turn` is the clock change, and not just two rows that are slightly out of order.
+    """Return whether the jump in local time at index `turn` is the clock change.
 
-    A small step back would mean a pause of almost an hour, which is plausible only if such pauses are usual.
+    The alternative is that two rows are slightly out of order. If a small jump were the clock change, almost an hour
+    would have passed between the two rows. That is accepted only if the other rows are similarly far apart.
     """
     pause = abs(rows[turn].since_epoch - rows[turn - 1].since_epoch)
     times = [row.since_epoch for row in rows]
@@ -122,7 +135,7 @@ def _is_clock_change(
 
 
 def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | None) -> bool:
-    """Whether the rows are those of a logger that writes once an hour, and so wrote one time twice."""
+    """Return whether `held` looks like the output of an hourly logger, which wrote the same local time twice."""
     at, shift = held[0].since_epoch, held[0].shift
     neighbours = [each for each in (before and before.since_epoch, after) if each is not None]
     return (

@@ -1,7 +1,7 @@
 """Reads events from a CSV or TSV table with column names.
 
-A cell is stored as text, without the white space around it, because a number cannot be told from an article code or
-a telephone number. Only the columns that the caller names hold numbers, times or event types.
+By default a cell is stored as text, without surrounding white space, because a number cannot be distinguished from an
+article code or a telephone number. Only the columns that the caller names are parsed as numbers, times or event types.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from shoal_host.event_files.repeated_hour import TimedRow, resolved
 from shoal_host.event_files.times import EPOCH, checked_format, misread_time, time_reader
 
 CELL_CHARS: Final = 16 * 1024 * 1024
-"""A quoted cell that is longer than this has probably lost its closing quote."""
+"""The maximum length of a cell. A longer cell has probably lost its closing quote."""
 OCCURRED_AT: Final = "occurred_at"
-"""The metadata key that repeats the row's time, which is also the event's own time."""
+"""The metadata key for a copy of the row's time. The same time is also set as the event's `occurred_at`."""
 
 _CLOCK: Final = re.compile(r"\d\d?:\d\d[^/]*")
 _DATE: Final = re.compile(r"\d{1,4}[-./ ]\w{1,3}[-./ ]\d{1,4}")
@@ -51,15 +51,15 @@ class _Row(NamedTuple):
 
 
 class _BadCell(InvalidRequest):
-    """A cell does not have the type of its column. The fact `column` counts from 1."""
+    """A cell cannot be parsed as its column's type. `facts["column"]` is the column number, starting at 1."""
 
 
 def read_table_events(
     lines: Lines, form: TableForm, common: NewEvent, no_readings: Counter[str]
 ) -> Iterator[Record]:
-    """Yields an event for each row, with the type, tags and metadata of `common`. Raises InvalidRequest.
+    """Yield an event for each row, with the type, tags and metadata of `common`. Raises InvalidRequest.
 
-    `no_readings` counts, by column, the words in place of a number that became null.
+    In a number column, a word such as "n/a" becomes null. Such cells are counted per column in `no_readings`.
     """
     csv.field_size_limit(CELL_CHARS)
     layout = find_layout(lines, form)
@@ -95,7 +95,7 @@ def _dated(event: NewEvent, when: datetime) -> NewEvent:
 
 
 def _rows(lines: Lines, separator: str) -> Iterator[_Row]:
-    """Yields each row that is not blank. Raises InvalidRequest."""
+    """Yield each row that is not blank. Raises InvalidRequest."""
     undecodable: list[str] = []
     texts = _decoded(lines, undecodable)
     reader = csv.reader(texts, delimiter=separator, skipinitialspace=True, strict=True)
@@ -121,7 +121,7 @@ def _rows(lines: Lines, separator: str) -> Iterator[_Row]:
 
 def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
     for line in lines:
-        if lines.follows_zeros and line.count(b'"') % 2:  # its open quote would take in the following rows
+        if lines.follows_zeros and line.count(b'"') % 2:  # an unmatched quote would swallow the next rows
             lines.warn(f"left out the rest of line {lines.number}, which is incomplete")
             yield "\n"
             continue
@@ -134,7 +134,11 @@ def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
 
 
 def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[list[str]]) -> Iterator[_Row]:
-    """Yields the rows of data. A row with too few cells is left out if it is the last, and is otherwise refused."""
+    """Yield the data rows, skipping repeated headings and rows that were cut short.
+
+    A row with too few cells is skipped only if it is the last row or is next to zero bytes from a power cut. Any other
+    short row is yielded, and is refused later.
+    """
     short = None
     for row in rows:
         if short is not None and not lines.follows_zeros:
@@ -158,7 +162,7 @@ def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[
 
 
 def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[TimedRow]:
-    """Yields the events of the rows, except for truncated rows that cannot be parsed."""
+    """Yield an event for each row, skipping rows that fail to parse because they were truncated."""
     began = False
     for row in rows:
         try:
@@ -176,7 +180,7 @@ def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[Timed
 
 
 class _Table:
-    """Knows the columns of a table, and converts its rows to events."""
+    """Converts the rows of a table to events, according to the table's header and the caller's options."""
 
     def __init__(
         self, header: _Row, layout: Layout, form: TableForm, common: NewEvent, no_readings: Counter[str]
@@ -203,7 +207,8 @@ class _Table:
             at for pattern in form.number_columns for at in self._places(pattern, wildcards=True)
         }
         self._data = [at for at in range(len(self.names)) if at != self._type and at not in self.times]
-        # A field is spelled as the caller named its column, so that files with another letter case give equal events.
+        # Name each field with the caller's spelling of its column. Files whose headers differ only in letter case then
+        # produce identical events.
         spelled = {self._places(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
         self._keys = [_encode(name) + b":" for name in self._fields]
@@ -214,7 +219,10 @@ class _Table:
             )
 
     def event(self, row: _Row) -> tuple[NewEvent, datetime]:
-        """Returns a row's event and its time, which is 1970 if there is no time column. Raises InvalidRequest."""
+        """Return a row's event and its time. Raises InvalidRequest.
+
+        If the table has no time column, the time is `EPOCH`.
+        """
         line, cells = row.line, fitted(row.cells, self.names)
         if row.undecodable:
             raise _BadCell(
@@ -240,7 +248,7 @@ class _Table:
         return event, when
 
     def misread_time(self, row: _Row, when: datetime) -> datetime | None:
-        """The time that earlier releases read from this row, if it differs from `when`."""
+        """Return the time that earlier releases parsed from `row`, or None unless it differs from `when`."""
         if len(self.times) != 1 or self._form.time_format is None:
             return None
         text = fitted(row.cells, self.names)[self.times[0]]
@@ -248,7 +256,7 @@ class _Table:
         return None if misread is None or misread == when or not 1 < misread.year < 9999 else misread
 
     def named(self, columns: list[int]) -> str:
-        """The names of these columns, for a message."""
+        """Return the names of the columns with the given indexes, formatted for a message."""
         return " and ".join(shown(self.names[at]) for at in columns)
 
     def _time(self, text: str) -> datetime:
@@ -258,7 +266,7 @@ class _Table:
         return when
 
     def _member(self, line: int, at: int, cells: list[str]) -> bytes:
-        """Returns a cell as a member of the event's JSON object, or b"" for an empty cell in an unnamed column."""
+        """Return a cell as `"name":value` for the event's JSON, or b"" for an empty cell in an unnamed column."""
         cell = cells[at]
         if not self.names[at]:
             if not cell:
@@ -284,7 +292,10 @@ class _Table:
             ) from error
 
     def _time_places(self, time_format: str | None, first_row: list[str]) -> list[int]:
-        """Returns the time columns. If only the date or only the time of day was named, the other column is added."""
+        """Return the indexes of the time columns.
+
+        If the caller named only the date column or only the time-of-day column, the other column is added.
+        """
         named = list(dict.fromkeys(self._places(name)[0] for name in self._form.time_columns))
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
@@ -302,7 +313,7 @@ class _Table:
         return clocks + dates if hour.start() == 0 else dates + clocks
 
     def _check_time_is_whole(self, time_format: str | None, first_row: list[str]) -> None:
-        """Raises InvalidRequest if the time of day, or its AM or PM, is in a column that would be ignored."""
+        """Raise InvalidRequest if the time of day, or AM/PM, seems to be in a column that is not a time column."""
         cells = dict(enumerate(first_row[: len(self.names)]))
         time = " ".join(cells.pop(at, "") for at in self.times)
         is_date = (
@@ -329,7 +340,7 @@ class _Table:
             )
 
     def _places(self, pattern: str, *, wildcards: bool = False) -> list[int]:
-        """Returns the indexes of the matching columns. Raises InvalidRequest if none match."""
+        """Return the indexes of the columns that match `pattern`. Raises InvalidRequest if none match."""
         found = places(pattern, self.names, wildcards=wildcards)
         if not found:
             there = ", ".join(map(shown, self.names))
@@ -344,13 +355,13 @@ class _Table:
 
 
 def _members(metadata: Mapping[str, Any] | msgspec.Raw | None) -> Mapping[str, Any]:
-    """Returns the metadata as a mapping, decoding raw JSON if necessary."""
+    """Return the metadata as a mapping, decoding raw JSON if necessary."""
     if isinstance(metadata, msgspec.Raw):
         return msgspec.json.decode(metadata, type=dict[str, Any])
     return metadata or {}
 
 
 def _with_time(metadata: Mapping[str, Any] | msgspec.Raw | None, time: str) -> msgspec.Raw:
-    """Adds the time to the metadata, which are raw JSON or None, without encoding them again."""
+    """Return `metadata` (raw JSON or None) with an `occurred_at` key added, without re-encoding the rest."""
     others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
     return msgspec.Raw(b"{" + others + b"," * bool(others) + _encode({OCCURRED_AT: time})[1:])

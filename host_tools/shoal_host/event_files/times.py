@@ -1,4 +1,4 @@
-"""Reads the times in a table's cells. A stored time cannot be changed, so whatever is unclear is refused."""
+"""Parses the times in a table's cells. Ambiguous times are refused, since a stored time cannot be changed."""
 
 from __future__ import annotations
 
@@ -14,19 +14,22 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from shoal_host.event_files.cells import MINUS
 
 ReadTime = Callable[[str], datetime]
-"""Converts a cell's text to a time with a zone. Raises ValueError, which explains what is wrong with the text."""
+"""A function that converts a cell's text to a timezone-aware datetime, or raises ValueError with the reason."""
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 UNIX_UNITS: Final = {"seconds": 1, "milliseconds": 10**3, "microseconds": 10**6, "nanoseconds": 10**9}
-"""The formats for Unix times, and how many of each make a second."""
+"""Maps each unit of Unix time to the number of such units in a second."""
 
 _UNIX_SECONDS: Final = range(10**8, 10**10)
-"""From 1973 to 2286. A number fits with one unit at most, so a wrong unit is noticed."""
+"""The accepted Unix times in seconds, from 1973 to 2286.
+
+A number falls in this range for at most one unit, so a wrong unit is detected.
+"""
 _UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
 _ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*", re.ASCII)
 _END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
 _SHORTHANDS: Final = {"%F": "%Y-%m-%d", "%T": "%H:%M:%S", "%R": "%H:%M", "%D": "%m/%d/%y", "%e": "%d"}
-"""Directives that `man strftime` describes but Python's strptime does not accept."""
+"""Expansions of the directives that `man strftime` describes but Python's strptime does not accept."""
 
 _UNIVERSAL: Final = {"Z", "UT", "UTC", "GMT"}
 _HOURS: Final[dict[str, tuple[float, ...]]] = {
@@ -65,7 +68,10 @@ _HOURS: Final[dict[str, tuple[float, ...]]] = {
     "BST": (1, 6),
     "IST": (1, 2, 5.5),
 }
-"""The offsets that abbreviations stand for. Another abbreviation is accepted if the caller's zone uses it."""
+"""Maps each time zone abbreviation to its possible UTC offsets, in hours.
+
+An abbreviation that is not listed is accepted if the time zone given by the caller uses it.
+"""
 _OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:]|\.\d)"
 _ZONE: Final = re.compile(
     rf"\s*\(?(?:(?:UTC|GMT)? ?{_OFFSET}(?: \(?[A-Z]{{3,5}}\b)?|(?<![A-Z])(?P<name>[A-Z]{{1,5}})\b)\)?",
@@ -74,7 +80,7 @@ _ZONE: Final = re.compile(
 _ABBREVIATION: Final = (
     rf"(?:IST|AST|WES?T|(?i:{'|'.join(sorted(_HOURS.keys() - {'IST', 'AST', 'WET', 'WEST'}))}))"
 )
-"""Abbreviations that are also ordinary words count only in capitals."""
+"""A pattern for time zone abbreviations. Those that are also ordinary words match only in upper case."""
 _ZONE_IN_HEADING: Final = re.compile(
     r"(?P<region>(?:Africa|America|Asia|Atlantic|Australia|Europe|Indian|Pacific)/[\w/-]+)"
     rf"|(?:(?<![A-Za-z])(?i:UTC|GMT) ?|(?<![^ (\[])(?=.\d\d:?\d\d)){_OFFSET}"
@@ -82,7 +88,7 @@ _ZONE_IN_HEADING: Final = re.compile(
     rf"|(?<![A-Za-z])(?P<name>{_ABBREVIATION}(?:/{_ABBREVIATION})?)(?![A-Za-z])"
 )
 _DIGITS: Final = {"Y": 4, "j": 3, "f": 0} | dict.fromkeys("ymdHIMS", 2)
-"""How many digits the numeric directives have. A fraction of a second has any number."""
+"""Maps each numeric strptime directive to its number of digits. `%f` maps to 0 because its length varies."""
 _ADJACENT: Final = re.compile(rf"(?:%[{''.join(_DIGITS)}]){{2,}}")
 _ZONE_IN_FORMAT: Final = re.compile(
     rf"(%[^zZ])|\s*\(?(?:%[zZ]|[+-]\d\d:?\d\d|(?:{'|'.join([*_UNIVERSAL, *_HOURS])})(?![A-Za-z]))\)?"
@@ -91,9 +97,10 @@ _ZONE_IN_FORMAT: Final = re.compile(
 
 @cache
 def checked_format(form: str) -> str:
-    """Returns the format in the form that `time_reader` takes. Raises ValueError if it would lose a part of the time.
+    """Validate the time format `form`, and return it normalized for `time_reader`.
 
-    If the format has a zone anywhere, the result ends in `%z` instead.
+    Any time zone in the format is replaced by a trailing `%z`. Raises ValueError if parsing with the format would lose
+    a part of the time.
     """
     if form in {"%s", "%s.%f"}:
         return "seconds"
@@ -102,7 +109,8 @@ def checked_format(form: str) -> str:
     if "%" not in form:
         raise ValueError(f"is neither a format such as '%d.%m.%Y %H:%M' nor one of {', '.join(UNIX_UNITS)}")
     form = re.sub(r"%-?(.)", lambda found: _SHORTHANDS.get(f"%{found[1]}", f"%{found[1]}"), form)
-    # The zone is taken from the cell wherever it stands, since strptime reads a zone's name and then ignores it.
+    # Remove the zone from the format, because strptime parses a zone's name but then ignores it. The zone is extracted
+    # from each cell separately.
     whole, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
     evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
     try:
@@ -123,7 +131,7 @@ def checked_format(form: str) -> str:
 
 
 def zones_in(heading: str) -> list[re.Match[str]]:
-    """The time zones that a column's name or unit mentions, with offsets first because they are unambiguous."""
+    """Return the time zones mentioned in a column's name or unit, with the ambiguous abbreviations last."""
     heading = re.sub(r" ?[-\u2212\u2010-\u2014] ?(?=\d)", " -", heading)
     heading = re.sub(r"\+ ", "+", heading)
     # Separate the words of names such as timeUTC and dateutc.
@@ -132,10 +140,10 @@ def zones_in(heading: str) -> list[re.Match[str]]:
 
 
 def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime:
-    """Returns a reader for times in ISO 8601 or in a `checked_format`. `zone` applies to times that name no zone.
+    """Return a function that parses times in ISO 8601 or in `form`, a result of `checked_format`.
 
-    A zone in the `heading`, which is the column's name and unit, applies too. A local time that occurred twice is
-    returned as the first of the two.
+    A time that names no zone is interpreted in `zone`, or in a zone mentioned in `heading` (the column's name and
+    unit). A local time that occurred twice is resolved to its first occurrence.
     """
     of_heading = zones_in(heading)
 
@@ -164,9 +172,9 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
 
 
 def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime | None:
-    """The time that earlier releases read from a cell, if they may have misread it.
+    """Return the time that earlier releases parsed from `text` if it may have been wrong, and otherwise None.
 
-    They passed the format to strptime as it was typed, which ignores a zone's name and splits digits greedily.
+    Those releases passed the user's format directly to strptime, which ignores zone names and splits digits greedily.
     """
     if zone is None and "%z" not in typed_format:
         return None
@@ -194,13 +202,13 @@ def _fitting_unit(text: str) -> str | None:
 
 
 def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
-    """Returns the time, and the zone if one had to be removed from the text to parse it."""
+    """Parse `text`, and return the time and the match of any zone that had to be removed before parsing."""
     bare = form and form.removesuffix("%z")
     if (when := _parsed(text, bare)) is not None:
         return when, None
     for named in reversed(list(_ZONE.finditer(text[:100]))):
         if bare == form and named[0].startswith("-"):
-            continue  # unless the format has a zone, 10:00-11:00 may as well be a span of time
+            continue  # unless the format has a zone, "-11:00" in 10:00-11:00 may end a time range
         when = _parsed(text[: named.start()] + text[named.end() :], bare)
         if when is not None and when.tzinfo is None:
             return when, named
@@ -218,7 +226,7 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
 
 
 def _parsed(text: str, form: str | None) -> datetime | None:
-    """Parses a time in the given format, or else in ISO 8601, which is unambiguous."""
+    """Parse `text` in the format `form`, falling back to ISO 8601. Return None if both fail."""
     text, days = _END_OF_DAY.subn("00", text, count=1)
     if form is not None and (padded := _with_all_digits(text, form)) is not None:
         with suppress(ValueError, OverflowError):
@@ -230,9 +238,10 @@ def _parsed(text: str, form: str | None) -> datetime | None:
 
 
 def _with_all_digits(text: str, form: str) -> str | None:
-    """The text with the zeros that a time of day such as 45 for 00:45 lacks, or None if it does not fit the format.
+    """Return `text` with leading zeros restored in its time of day, so that 45 becomes 0045 for `%H%M`.
 
-    Without separators, strptime would guess where each number ends. Raises ValueError if other digits are missing.
+    Without the zeros, strptime would have to guess where each number ends. Return None if the text does not match the
+    format. Raises ValueError if digits are missing elsewhere.
     """
     runs = _ADJACENT.findall(form)
     if not runs:
@@ -253,7 +262,10 @@ def _with_all_digits(text: str, form: str) -> str | None:
 
 @cache
 def _digit_runs(form: str) -> re.Pattern[str]:
-    """A pattern for texts in this format, with a group for each run of adjacent numeric directives."""
+    """Return a regex that matches times in the format `form`.
+
+    The regex has one group for each run of adjacent numeric directives, such as `%H%M`.
+    """
 
     def pattern(part: str) -> str:
         if _ADJACENT.fullmatch(part):
@@ -268,7 +280,7 @@ def _digit_runs(form: str) -> re.Pattern[str]:
 
 
 def _zone_of_heading(named: re.Match[str], when: datetime, zone: tzinfo | None) -> tzinfo:
-    """The zone that a column's name or unit mentions. Raises ValueError if it contradicts `zone`."""
+    """Return the time zone that a column's name or unit mentions. Raises ValueError if it contradicts `zone`."""
     if named["region"]:
         return _zone_of_region(named["region"], when, zone)
     if not named["name"]:
@@ -276,7 +288,7 @@ def _zone_of_heading(named: re.Match[str], when: datetime, zone: tzinfo | None) 
     names = named["name"].upper().split("/")
     if len(names) == 1:
         return _zone_of_cell(named, when, zone)
-    # A pair such as CET/CEST stands for a zone that changes its clocks.
+    # A pair such as CET/CEST stands for a zone with daylight saving time.
     meanings = [timedelta(hours=hours) for name in names for hours in _HOURS[name]]
     if zone is not None and set(_offsets(when, zone)) <= set(meanings):
         return zone
@@ -307,7 +319,7 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
 
 
 def _agreed(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
-    """Returns the only offset in `meanings` that agrees with `zone` at that time, or raises ValueError."""
+    """Return the only UTC offset in `meanings` that agrees with `zone` at `when`, or raise ValueError."""
     if zone is not None and meanings:
         meanings = [offset for offset in meanings if offset in _offsets(when, zone)]
         if not meanings:
@@ -327,5 +339,8 @@ def _offset(named: re.Match[str]) -> timedelta:
 
 
 def _offsets(when: datetime, zone: tzinfo) -> tuple[timedelta, timedelta]:
-    """The zone's offsets before and after a change of clocks at this local time; at other times they are equal."""
+    """Return the zone's UTC offsets before and after a clock change at the local time `when`.
+
+    The two offsets are equal unless `when` is in a repeated or skipped hour.
+    """
     return zone.utcoffset(when) or timedelta(), zone.utcoffset(when.replace(fold=1)) or timedelta()

@@ -1,4 +1,4 @@
-"""Builds and inspects the images of SD cards, and the bundles that update them.
+"""Builds and inspects SD card images and update bundles.
 
-It also manages the keys that sign bundles. The input files of an image are in `nerves-like-image/`.
+This package also manages the keys that sign bundles. The input files of an image are in `nerves-like-image/`.
 """

@@ -1,4 +1,4 @@
-"""Makes the part of an image that does not change with shoal's code: boot files, Debian's files and wheels."""
+"""Builds the part of an image that is independent of shoal's code: boot files, Debian's files and wheels."""
 
 from __future__ import annotations
 
@@ -25,7 +25,10 @@ _U_BOOT_ENVIRONMENT_BYTES: Final = 0x4000
 
 
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:
-    """Fill the directories `bootloader`, `boot` and `root` in `output`, and list their sources in `components.json`."""
+    """Create the directories `bootloader`, `boot` and `root` in `output`.
+
+    The packages that their files come from are listed in `components.json`.
+    """
     tree, root = debian / "tree", output / "root"
     used = _bootloader(board, tree, output / "bootloader") + _root(board, tree, root)
     _kernel(board, tree, output / "boot")
@@ -35,7 +38,7 @@ def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path
         if (tree / licence).exists():
             add_file(root, licence, (tree / licence).read_bytes())
     (output / "components.json").write_text(json.dumps([*packages, *python_components(wheels)]))
-    # BusyBox's shell finds its commands by itself. These are the ones that other programs start.
+    # BusyBox's shell needs no symlinks to find its applets. Link only the commands that other programs execute.
     for command in ("bin/sh", "bin/false", "bin/mount", "bin/umount", "sbin/modprobe", "usr/bin/env"):
         (root / command).symlink_to("/bin/busybox")
     add_directory(root, wheels, SITE_PACKAGES)
@@ -43,9 +46,12 @@ def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path
 
 
 def compile_python(root: Path, *paths: Path) -> None:
-    """Compile modules now, which a board with a read-only root would have to do at every start. Raises Failure."""
+    """Compile the Python modules under `paths` to bytecode. Raises Failure.
+
+    A board's root file system is read-only, so the board would otherwise recompile them at every start.
+    """
     python: tuple[str, ...] = (sys.executable,)
-    if not sys.version.startswith(f"{recipe().python}."):  # byte code differs between versions
+    if not sys.version.startswith(f"{recipe().python}."):  # bytecode depends on the Python version
         python = ("qemu-aarch64", "-L", str(root), str(root / "usr/bin/python3"))
     options = ("-q", "-f", "--invalidation-mode=unchecked-hash", "-s", root, "-p", "/")
     run(
@@ -60,7 +66,7 @@ def compile_python(root: Path, *paths: Path) -> None:
 
 
 def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
-    """Returns the files that were taken from `tree`."""
+    """Fill `directory` with the boot loader's files, and return the files that were copied from `tree`."""
     directory.mkdir()
     files = list(matching(tree, (f"usr/lib/u-boot/{board.u_boot}/u-boot.bin", *board.bootloader_files)))
     for file in files:
@@ -73,7 +79,10 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
 
 
 def _unattended_environment(u_boot: bytes) -> bytes:
-    """U-Boot's built-in settings, except that a byte from a sensor on the serial port does not stop the boot."""
+    """Return U-Boot's built-in environment, changed so that serial input cannot interrupt the boot.
+
+    Otherwise a byte from a sensor on the serial port would stop the boot.
+    """
     built_in = u_boot[u_boot.index(b"bootcmd=run ") :].partition(b"\0\0")[0].decode()
     variables = dict(entry.split("=", 1) for entry in built_in.split("\0"))
     return encode_environment(variables | {"bootdelay": "-2"}, _U_BOOT_ENVIRONMENT_BYTES)
@@ -89,7 +98,7 @@ def _kernel(board: BoardModel, tree: Path, directory: Path) -> None:
 
 
 def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:
-    """Returns the files that were taken from `tree`."""
+    """Fill `root` with the Debian files that the board needs, and return the files copied from `tree`."""
     patterns = (
         *recipe().files,
         *board.files,
@@ -99,12 +108,13 @@ def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:
     modules = module_files(tree, (*recipe().modules, *board.modules))
     copy_files(tree, [*matching(tree, patterns), *modules], recipe().leave_out, root)
     used = [tree / path.relative_to(root) for path in root.rglob("*") if not path.is_dir()]
-    # The rest is what the installation scripts of the packages would do.
+    # The remaining steps replace the packages' installation scripts, which are never run.
     run("depmod", "--basedir", root, "--config", os.devnull, kernel_version(tree))
     for file in list(root.glob("lib/firmware/regulatory.db*-upstream")):
         file.rename(file.with_name(file.name.removesuffix("-upstream")))
     authorities = sorted(tree.glob("usr/share/ca-certificates/*/*.crt"))
-    # OpenSSL reads a directory on demand. It would parse one file with all certificates whenever aiohttp is imported.
+    # Install the certificates as separate files, which OpenSSL loads on demand. A single bundle would be parsed in full
+    # whenever aiohttp is imported.
     for file in authorities:
         add_file(root, f"etc/ssl/certs/{file.name}", file.read_bytes())
     run("openssl", "rehash", root / "etc/ssl/certs")
@@ -114,7 +124,7 @@ def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:
 
 
 def compile_script(script: str, output: Path) -> None:
-    """Write a script in the form that U-Boot runs. Raises Failure."""
+    """Compile `script` into a U-Boot script image at `output`. Raises Failure."""
     source = output.with_suffix(".cmd")
     source.write_text(script)
     options = "-A arm64 -T script -C none"

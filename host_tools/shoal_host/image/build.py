@@ -1,4 +1,4 @@
-"""Builds the image of a card from Debian's packages, wheels and the shoal that is running."""
+"""Builds an SD card image from Debian's packages, Python wheels and the running copy of shoal."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from shoal_host.image.system_files import add_directory, add_file, add_system_fi
 from shoal_host.terminal.exits import USAGE, Failure
 
 _PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
-# The cached base system is rebuilt when a module in _BASE_MODULES changes, or a source file that is not in
-# _NOT_IN_BASE.
+# The cached base system is rebuilt when one of _BASE_MODULES changes. It is also rebuilt when a file in SOURCES
+# changes, except for the files in _NOT_IN_BASE.
 _BASE_MODULES: Final = ("base_system", "generated", "initramfs", "sbom", "selection", "system_files")
 _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
 
 def new_release(board: str, version: str, selector: Selector = "u-boot") -> Release:
-    """Describe an image with the shoal that is running. Its time is fixed, so that builds are reproducible."""
+    """Return the `Release` for an image of the running shoal. The build time is fixed, for reproducibility."""
     return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL)
 
 
@@ -112,8 +112,9 @@ def _make_squashfs(root: Path, output: Path, time_s: int) -> None:
     for path in (root, *root.rglob("*")):
         os.utime(path, (time_s, time_s), follow_symlinks=False)
         if not path.is_symlink() and path.is_dir():
-            path.chmod(0o755)  # whatever the umask is
-    # Fragments pack small files together, so that one changed file would change many blocks of an update.
+            path.chmod(0o755)  # make the mode independent of the umask
+    # Disable SquashFS fragments. They pack small files together, so one changed file would change many blocks of an
+    # update.
     options = (
         "-comp zstd -Xcompression-level 9 -no-fragments -no-exports -all-root -no-xattrs -no-hardlinks -quiet"
     )

@@ -16,13 +16,16 @@ from shoal_host.terminal.exits import DAMAGED, DENIED, USAGE, Failure
 
 
 def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:
-    """The parts of an image that an update replaces, by RAUC's slot class."""
+    """Map each RAUC slot class to the extent of the image that an update replaces."""
     extents = {extent.partition: extent for extent in manifest.extents}
     return dict(zip(SLOT_CLASSES, (extents["boot-a"], extents["root-a"]), strict=True))
 
 
 def make_bundle(image: Path, keys: Path, output: Path) -> None:
-    """Write the bundle of an image. Raises Failure, also if the image does not trust the keys, and OSError."""
+    """Write the update bundle for `image`, signed with `keys`.
+
+    Raises Failure or OSError. It is a Failure if the image does not trust `keys`.
+    """
     require("rauc", "mksquashfs")
     manifest = read_manifest(card_layout(), image)
     if not read_certificates(keys).trusted_by(manifest.keyring):
@@ -41,9 +44,9 @@ def make_bundle(image: Path, keys: Path, output: Path) -> None:
 
 
 def sign_bundle(bundle: Path, keys: Path, output: Path) -> None:
-    """Pack the images of an undamaged bundle again, with a new signature. Raises Failure, OSError.
+    """Verify `bundle`, and repack its images into `output` with a new signature. Raises Failure, OSError.
 
-    `rauc resign` of version 1.8 would add the old hash tree to the payload, and so to every delta.
+    `rauc resign` is not used, because RAUC 1.8 would add the old hash tree to the payload and so enlarge every delta.
     """
     require("rauc", "mksquashfs", "unsquashfs")
     described = checked_bundle(bundle)
@@ -71,7 +74,7 @@ def checked_bundle(path: Path) -> Bundle:
 
 
 def check_signature(bundle: Path, keyring: str) -> None:
-    """Raises Failure if a board with this keyring would refuse the signature, and OSError."""
+    """Raise Failure if a board with `keyring` would refuse the bundle's signature. May also raise OSError."""
     require("rauc")
     with TemporaryDirectory() as temporary:
         file = Path(temporary, "keyring.pem")
@@ -87,10 +90,11 @@ def check_signature(bundle: Path, keyring: str) -> None:
 
 
 def _pack(content: Path, release: Release | Bundle, keys: Path) -> Path:
-    """Make a bundle beside the directory with its images."""
+    """Pack the images in the directory `content` into a signed bundle next to it, and return the bundle's path."""
     (content / "manifest.raucm").write_text(_manifest(release))
     bundle, signing = content.with_suffix(".raucb"), _signing_options(keys, content.parent)
-    # The images are compressed already. Compressing them again would hide from a delta what has not changed.
+    # Disable compression: the images are already compressed, and a second pass would keep deltas from finding the
+    # unchanged data.
     run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, bundle)
     return bundle
 

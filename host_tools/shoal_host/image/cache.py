@@ -1,4 +1,4 @@
-"""Keeps the results of slow build steps."""
+"""Caches the results of slow build steps."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 
 def default_cache() -> Path:
-    """The user's cache directory for images."""
+    """Return the user's cache directory for image builds."""
     return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "shoal"
 
 
@@ -24,9 +24,10 @@ def cached(
     refresh: bool = False,
     keep: int = 3,
 ) -> Path:
-    """The directory that `make` fills for these inputs. An interrupted step leaves nothing that is used later.
+    """Return the cache directory for `name` and `inputs`, calling `make` to fill it if necessary.
 
-    Only the `keep` most recently used entries of this name remain. The caller holds the lock of the cache.
+    The output of an interrupted `make` is never reused. Only the `keep` most recently used entries for `name` are kept.
+    The caller must hold the cache's lock.
     """
     directory = cache / f"{name}-{hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]}"
     if refresh or not directory.exists():
@@ -36,7 +37,7 @@ def cached(
         make(unfinished)
         _remove(directory)
         unfinished.rename(directory)
-    # The kernel's own timestamps are too coarse to order entries.
+    # Set the mtime explicitly, because the kernel's automatic timestamps are too coarse to order the entries.
     os.utime(directory, ns=(time.time_ns(),) * 2)
     for old in [entry for entry in entries(cache, name) if entry != directory][keep - 1 :]:
         _remove(old)
@@ -44,13 +45,13 @@ def cached(
 
 
 def entries(cache: Path, name: str) -> list[Path]:
-    """The entries of this name, the most recently used first."""
+    """Return the cache entries for `name`, most recently used first."""
     found = (entry for entry in cache.iterdir() if entry.name.rpartition("-")[0] == name)
     return sorted(found, key=lambda entry: entry.stat().st_mtime_ns, reverse=True)
 
 
 def _remove(directory: Path) -> None:
-    """Remove an entry. It is renamed first, so that an interruption does not leave half an entry."""
+    """Remove a cache entry, renaming it first so that an interruption cannot leave a partial entry."""
     replaced = directory.with_name("replaced")
     if replaced.exists():
         shutil.rmtree(replaced)

@@ -21,14 +21,14 @@ from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 def make_fat(directory: Path, output: Path, time_s: int) -> None:
     """Make a reproducible FAT file system, a little larger than the files in `directory`. Raises Failure.
 
-    It does not fill its partition, so that flashing and updating have less to write.
+    The file system is smaller than its partition, so that flashing and updating have less to write.
     """
     paths = sorted(directory.rglob("*"))
     size_mib = max(9, sum(path.stat().st_size + 4096 for path in paths) // MIB + 2)  # FAT16 needs 9 MiB
     output.unlink(missing_ok=True)
     run("mkfs.vfat", "--invariant", "-F", 16, "-s", 4, "-C", output, size_mib * 1024)
     env = {"SOURCE_DATE_EPOCH": str(time_s), "MTOOLS_SKIP_CHECK": "1"}
-    for path in paths:  # one by one, because mcopy takes a directory's files in no fixed order
+    for path in paths:  # copy one by one, because mcopy's order within a directory is not reproducible
         name = f"::{path.relative_to(directory)}"
         if path.is_dir():
             run("mmd", "-i", output, name, env=env)
@@ -39,9 +39,9 @@ def make_fat(directory: Path, output: Path, time_s: int) -> None:
 def assemble(
     layout: Layout, release: Release, contents: Mapping[str, Path], output: Path, keyring: str = ""
 ) -> None:
-    """Write an image, given the file systems of `bootloader`, `boot-a` and `root-a`. Raises Failure, OSError.
+    """Write a card image from the file systems `bootloader`, `boot-a` and `root-a`. Raises Failure, OSError.
 
-    `keyring` is the one in `root-a`, if that has one.
+    `keyring` is the RAUC keyring that `root-a` contains, if any. It is recorded in the image's manifest.
     """
     extents = tuple(_extent(layout, name, contents[name]) for name in FILLED_PARTITIONS)
     environment = encode_environment({"BOOT_ORDER": "A"}, layout.blocks["environment"].size)
@@ -67,7 +67,10 @@ def assemble(
 
 
 def read_manifest(layout: Layout, image: Path) -> ImageManifest:
-    """The manifest of an image or a card. Raises Failure for a truncated or non-shoal image, and OSError."""
+    """Return the manifest of an image or a card.
+
+    Raises Failure if the image is truncated or is not a shoal image. May also raise OSError.
+    """
     card = CardFile(image)
     try:
         manifest = read_record(card, layout.blocks["manifest"], ImageManifest)
@@ -96,7 +99,7 @@ def read_manifest(layout: Layout, image: Path) -> ImageManifest:
 
 
 def read_extent(image: Path, extent: Extent) -> bytes:
-    """The content of a partition. Raises Failure if it is not what was built, and OSError."""
+    """Return the contents of a partition. Raises Failure on a checksum mismatch, or OSError."""
     content = CardFile(image).read(extent.offset, extent.size)
     if hashlib.sha256(content).hexdigest() != extent.sha256:
         raise Failure(
@@ -107,7 +110,7 @@ def read_extent(image: Path, extent: Extent) -> bytes:
 
 
 def sha256_of(path: Path) -> str:
-    """The SHA-256 of a file."""
+    """Return the SHA-256 of a file, in hexadecimal."""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 

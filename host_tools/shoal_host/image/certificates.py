@@ -1,7 +1,7 @@
-"""The certificates with which updates are signed, and how they are rotated. This module does no I/O.
+"""Creates and rotates the certificates with which updates are signed. This module does no I/O.
 
-A key is revoked by giving its issuer a new name: new images trust only that name, under which the key was never
-certified. The old name certifies the new one, so older images accept the new keys. See docs/design/firmware.md.
+A key is revoked by giving its issuer a new X.509 name. New images trust only the new name, which never certified the
+revoked key. The old name certifies the new name, so older images accept the new keys. See docs/design/firmware.md.
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ from cryptography.x509.oid import NameOID
 Role = Literal["root", "intermediate", "release"]
 ROLES: Final[tuple[Role, ...]] = ("root", "intermediate", "release")
 CHAIN_LENGTH: Final = 64
-"""OpenSSL follows 100 certificates at most, and RAUC limits the size of a signature."""
+"""The maximum number of certificates kept in a chain.
+
+OpenSSL follows at most 100 certificates, and RAUC limits the size of a signature.
+"""
 
 _DEVELOPMENT: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal development")
 _PRODUCTION: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal")
 
 
 class Certificates(msgspec.Struct, frozen=True):
-    """The public half of a set of keys, in PEM.
+    """The certificates of a set of signing keys, in PEM.
 
-    `root` and `intermediate` are self-signed. `chain` leads from the intermediate back through earlier authorities, and
-    `root_chain` does so from the root.
+    `root` and `intermediate` are self-signed. `chain` links the current intermediate to the earlier authorities, newest
+    first. `root_chain` does the same for the current root.
     """
 
     root: str
@@ -45,11 +48,11 @@ class Certificates(msgspec.Struct, frozen=True):
         return self.root + self.intermediate
 
     def key_id(self, role: Role) -> str:
-        """A short fingerprint of a public key."""
+        """Return a short fingerprint of the public key for `role`."""
         return _key_id(_load(getattr(self, role)))
 
     def trusted_by(self, keyring: str) -> bool:
-        """Whether an image was built with these keys, now or before a rotation. This compares names only."""
+        """Return whether `keyring` trusts these keys, directly or through a rotation. Only names are compared."""
         issuers = {_load(each).issuer for each in (self.release, *self.chain)}
         return any(each.subject in issuers for each in _load_all(keyring))
 
@@ -60,30 +63,33 @@ class _Identity(NamedTuple):
 
 
 def first_certificates(keys: dict[Role, EllipticCurvePrivateKey], *, development: bool) -> Certificates:
-    """Certify three new keys."""
+    """Return the certificates for a new set of root, intermediate and release keys."""
     return _below_root(_identity(keys, "root", development=development), (), keys)
 
 
 def rotate_authorities(
     old: Certificates, old_root: EllipticCurvePrivateKey, keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    """Certify a new intermediate and release key. The root in `keys` is either `old_root` or its successor."""
+    """Return certificates for a new intermediate key and a new release key.
+
+    `keys["root"]` is either `old_root` or a new root key that replaces it.
+    """
     return _below_root(_Identity(_load(old.root).subject, old_root), old.root_chain, keys)
 
 
 def rotate_release(old: Certificates, keys: dict[Role, EllipticCurvePrivateKey]) -> Certificates:
-    """Certify a new release key with the present intermediate key."""
+    """Return certificates for a new release key, issued with the existing intermediate key."""
     issuer = _Identity(_load(old.intermediate).subject, keys["intermediate"])
     return Certificates(old.root, *_signers(issuer, old.chain, keys), old.root_chain)
 
 
 def is_development(keyring: str) -> bool:
-    """Whether a keyring trusts a development authority."""
+    """Return whether `keyring` trusts a development authority."""
     return any(_DEVELOPMENT in each.subject for each in _load_all(keyring))
 
 
 def describe_keyring(keyring: str) -> str:
-    """A description of a keyring for messages, such as "the keys with the root 1f2e"."""
+    """Describe a keyring for use in messages, for example "the keys with the root 1f2e"."""
     if not keyring:
         return "no keys"
     return (
@@ -94,7 +100,8 @@ def describe_keyring(keyring: str) -> str:
 def _below_root(
     issuer: _Identity, chain: tuple[str, ...], keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    # Images trust the root under a name that has certified nothing yet, so no revoked key has a path to it.
+    # Give the root a new name, which new images will trust. That name has certified nothing yet, so no revoked key
+    # chains up to it.
     root = _identity(keys, "root", development=_DEVELOPMENT in issuer.name)
     root_chain = (_certify(root, issuer), *chain)[:CHAIN_LENGTH]
     return Certificates(_certify(root, root), *_signers(issuer, chain, keys), root_chain)
@@ -103,7 +110,7 @@ def _below_root(
 def _signers(
     issuer: _Identity, chain: tuple[str, ...], keys: dict[Role, EllipticCurvePrivateKey]
 ) -> tuple[str, str, tuple[str, ...]]:
-    """The fields `intermediate`, `release` and `chain`."""
+    """Return new values for the fields `intermediate`, `release` and `chain` of `Certificates`."""
     intermediate, release = (
         _identity(keys, role, development=_DEVELOPMENT in issuer.name) for role in ROLES[1:]
     )
@@ -115,7 +122,10 @@ def _signers(
 
 
 def _identity(keys: dict[Role, EllipticCurvePrivateKey], role: Role, *, development: bool) -> _Identity:
-    """A key under a new name. Names are random, because a counter could repeat after restoring a backup."""
+    """Pair the key for `role` with a new X.509 name.
+
+    The name is random, because a counter could repeat after a backup is restored.
+    """
     name = x509.NameAttribute(NameOID.COMMON_NAME, f"{role} {x509.random_serial_number() % 2**64:016x}")
     return _Identity(x509.Name([_DEVELOPMENT if development else _PRODUCTION, name]), keys[role])
 

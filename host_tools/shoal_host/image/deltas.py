@@ -1,4 +1,4 @@
-"""Keeps the last versions that this machine built or bundled, and makes deltas against them."""
+"""Caches the firmware versions most recently built or bundled here, and makes deltas against them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _SAMPLE_BYTES: Final = 64
 
 
 def remember_version(image: Path) -> None:
-    """Keep an image's boot and root file systems as a base for deltas. Raises Failure, OSError."""
+    """Cache an image's boot and root file systems as a base for future deltas. Raises Failure, OSError."""
     manifest = read_manifest(card_layout(), image)
     extents = slot_extents(manifest)
     identity = (manifest.release.version, [extent.sha256 for extent in extents.values()])
@@ -40,7 +40,10 @@ def remember_version(image: Path) -> None:
 
 
 def make_delta(bundle: Path, running_version: str, output: Path) -> bool:
-    """Write a delta, or return False if that version is not known here for the bundle's board. Raises Failure."""
+    """Write a delta from `running_version` to `bundle`, and return True. Raises Failure.
+
+    Return False if `running_version` is not cached for the bundle's kind of board.
+    """
     try:
         described = checked_bundle(bundle)
         with locked(_versions()):
@@ -59,7 +62,10 @@ def _versions() -> Path:
 
 
 def _find_base(bundle: Bundle, version: str) -> Path | None:
-    """If several builds have this version, the board most likely runs the latest one that is not the bundle itself."""
+    """Return the cached build of `version` that the board most likely runs, or None if there is none.
+
+    If several builds have that version, prefer the most recent build whose contents differ from `bundle`.
+    """
     itself = None
     for entry in entries(_versions(), quote(bundle.compatible, safe="")):
         found, digests = msgspec.json.decode(
@@ -88,9 +94,10 @@ def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
 
 
 def _window_offset(base: bytes, segment: bytes, position: int) -> int:
-    """Centre the window on the segment's position in the base.
+    """Return the offset in `base` of a window that is centred on the old copy of `segment`.
 
-    Added files shift that position, so it is found by searching for samples.
+    Added files shift data away from `position`, so the old copy is located by searching `base` for samples of
+    `segment`.
     """
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):

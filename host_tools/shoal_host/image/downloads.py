@@ -14,7 +14,10 @@ _PACKAGE_FIELDS = r"${Package} ${Version} ${Architecture}\n"
 
 
 def unpack_debian(recipe: Recipe, directory: Path) -> None:
-    """Fill `directory/tree`, and write the name, version and files of each package to `directory/packages`."""
+    """Download the recipe's Debian packages, and unpack them into `directory/tree`.
+
+    Each package's name, version and file list are written to `directory/packages`.
+    """
     (directory / "packages").mkdir()
     describe = (
         'for deb in "$1"/var/cache/apt/archives/*.deb; do '
@@ -24,7 +27,7 @@ def unpack_debian(recipe: Recipe, directory: Path) -> None:
     run(
         "mmdebstrap",
         *("--mode=chrootless", "--variant=extract", "--architectures=arm64"),
-        "--skip=check/chrootless",  # that check is about installation scripts, and none are run
+        "--skip=check/chrootless",  # the check guards installation scripts, and none are run
         "--components=main,non-free-firmware",
         f"--include={','.join(recipe.packages)}",
         f"--extract-hook={describe}",
@@ -34,13 +37,13 @@ def unpack_debian(recipe: Recipe, directory: Path) -> None:
 
 
 def kernel_version(tree: Path) -> str:
-    """The version of the kernel in a tree of unpacked packages."""
+    """Return the version of the kernel in a tree of unpacked packages."""
     return next((tree / "lib/modules").iterdir()).name
 
 
 def install_wheels(requirements: Path, python: str, directory: Path, *options: str) -> None:
-    """Install wheels for a board with this version of Python into `directory`. Raises Failure."""
-    # The range ends at the version of Debian's glibc.
+    """Install arm64 wheels for the Python version `python` into `directory`. Raises Failure."""
+    # Accept manylinux wheels up to glibc 2.36, the version in the image's Debian release.
     platforms = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 37))]
     run(
         sys.executable,
@@ -50,7 +53,8 @@ def install_wheels(requirements: Path, python: str, directory: Path, *options: s
         *("--target", directory, "--requirement", requirements, *options),
         env={"PIP_CONSTRAINT": ""},
     )
-    # Scripts name this machine's Python, and the lists of files have the checksums of these scripts.
+    # Remove what depends on the build machine: the scripts contain the path of its Python, and the RECORD files contain
+    # the scripts' checksums.
     if (directory / "bin").exists():
         shutil.rmtree(directory / "bin")
     for record in directory.glob("*.dist-info/RECORD"):

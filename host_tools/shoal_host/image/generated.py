@@ -14,7 +14,10 @@ FILLED_PARTITIONS: Final = ("bootloader", "boot-a", "root-a")
 
 
 def genimage_config(layout: Layout) -> str:
-    """genimage.cfg, which makes `card.img` from a file `NAME.img` for each block and each filled partition."""
+    """Return the genimage.cfg that builds `card.img`.
+
+    Each block and each filled partition is read from a file `NAME.img`.
+    """
     lines = ["image card.img {", f"  size = {layout.size}", "  hdimage {", f"    align = {ERASE_BLOCK}"]
     lines += [f"    extended-partition = {EXTENDED_PARTITION}", "  }"]
     for name, area in layout.areas.items():
@@ -32,7 +35,7 @@ def genimage_config(layout: Layout) -> str:
 
 
 def rauc_config(layout: Layout, release: Release) -> str:
-    """RAUC's system.conf. RAUC checks bundles and writes slots; the agent decides which slot boots."""
+    """Return RAUC's system.conf. RAUC checks bundles and writes slots; the agent decides which slot boots."""
     slots = "".join(
         f"\n[slot.rootfs.{index}]\ndevice={layout.root(slot).device}\ntype=raw\nbootname={slot}\n"
         f"\n[slot.boot.{index}]\ndevice={layout.boot(slot).device}\ntype=raw\nparent=rootfs.{index}\n"
@@ -42,7 +45,7 @@ def rauc_config(layout: Layout, release: Release) -> str:
 
 
 def boot_script(layout: Layout, board: BoardModel) -> str:
-    """The source of the U-Boot script that selects a slot. U-Boot reads all numbers as hexadecimal."""
+    """Return the source of the U-Boot script that selects a slot. U-Boot reads all numbers as hexadecimal."""
     first, copy = layout.blocks["environment"], layout.blocks["environment-copy"]
     return _fill(
         "boot.cmd.in",
@@ -57,19 +60,19 @@ def boot_script(layout: Layout, board: BoardModel) -> str:
 
 
 def kernel_script(board: BoardModel) -> str:
-    """The source of the U-Boot script that starts the kernel of a slot."""
+    """Return the source of the U-Boot script that starts the kernel of a slot."""
     return _fill("kernel.cmd.in", ARGUMENTS=board.kernel_arguments)
 
 
 def initramfs_script(layout: Layout, board: BoardModel) -> str:
-    """The script that finds and mounts the root file system of the selected slot."""
+    """Return the init script that finds and mounts the root file system of the selected slot."""
     return _fill(
         "initramfs-init.in", DISK=board.disk, ROOT_A=layout.root("A").number, ROOT_B=layout.root("B").number
     )
 
 
 def manual_table(layout: Layout) -> str:
-    """The layout as a Markdown table."""
+    """Return the card's layout as a Markdown table."""
     rows = ["| name | partition | starts at | size | holds |", "| --- | --- | --- | --- | --- |"]
     rows += [
         f"| `{name}` | | {block.start_mib} MiB | {block.size_kib} KiB | {block.holds} |"

@@ -1,4 +1,4 @@
-"""The directory with the keys that sign updates: one public file, and one private file for each key."""
+"""Manages the directory of update-signing keys: one file of certificates, and one file per private key."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def create_keys(directory: Path) -> None:
 
 
 def development_keys() -> Path:
-    """The directory of this user's development keys, which are made at the first use. Raises OSError."""
+    """Return the directory of this user's development keys, creating the keys on first use. Raises OSError."""
     directory = (
         Path(os.environ.get("XDG_DATA_HOME") or Path.home() / ".local/share") / "shoal/development-keys"
     )
@@ -58,7 +58,7 @@ def development_keys() -> Path:
 
 
 def rotate_keys(directory: Path, role: Role) -> None:
-    """Replace a key and those below it. Raises Failure, OSError."""
+    """Replace the key for `role` and all keys below it in the certificate chain. Raises Failure, OSError."""
     with locked(directory):
         old, keys = read_certificates(directory), _new_keys(role)
         if role == "release":
@@ -72,7 +72,7 @@ def rotate_keys(directory: Path, role: Role) -> None:
 
 
 def read_certificates(directory: Path) -> Certificates:
-    """Read the public file. Raises Failure, OSError."""
+    """Read the certificates in a key directory. Raises Failure, OSError."""
     file = directory / CERTIFICATES_FILE
     if not file.exists():
         raise Failure(f"{file} does not exist: name a directory that `shoal keys init` has made", USAGE)
@@ -86,12 +86,15 @@ def read_certificates(directory: Path) -> Certificates:
 
 
 def key_file(directory: Path, certificates: Certificates, role: Role) -> Path:
-    """Where a private key belongs. Each has its own name, so an interrupted rotation overwrites none."""
+    """Return the path of the private key for `role`.
+
+    The file name contains the key's fingerprint, so an interrupted rotation cannot overwrite an existing key.
+    """
     return directory / f"{role}-{certificates.key_id(role)}.key"
 
 
 def require_key(directory: Path, certificates: Certificates, role: Role) -> Path:
-    """The file of a private key. Raises Failure if it is missing."""
+    """Return the path of the private key for `role`. Raises Failure if the file is missing."""
     file = key_file(directory, certificates, role)
     if not file.exists():
         raise Failure(f"this needs the private {role} key: copy or link it to {file}", USAGE)
@@ -122,7 +125,7 @@ def _create(directory: Path, *, development: bool) -> None:
 
 
 def _save(directory: Path, certificates: Certificates, keys: dict[Role, EllipticCurvePrivateKey]) -> None:
-    """The public file is written last: until then, the previous keys are in force."""
+    """Write the private keys, then the certificates. The old keys stay in use until that last write."""
     write_durably(directory / ".gitignore", b"*\n", mode=0o644)
     for role, key in keys.items():
         pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

@@ -1,4 +1,4 @@
-"""Runs the programs that building and emulating need, and explains how to install missing ones."""
+"""Runs the external programs for building and emulating images, and says how to install missing ones."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ DEBIAN_PACKAGES: Final = {
 
 
 def require(*names: str) -> None:
-    """Raises Failure, with one command that installs all of these programs that are missing."""
+    """Raise Failure if any of these programs is missing. The message gives the command to install them."""
     missing = [name for name in names if shutil.which(name, path=_search_path()) is None]
     if missing:
         packages = " ".join(sorted({DEBIAN_PACKAGES.get(name, name) for name in missing}))
@@ -55,5 +55,5 @@ def run(program: str, *arguments: object, cwd: Path | None = None, env: Mapping[
 
 
 def _search_path() -> str:
-    """Debian keeps some programs that need no privileges in directories that are only on root's PATH."""
+    """Return PATH plus the sbin directories, where Debian keeps some programs that need no privileges."""
     return os.pathsep.join((os.environ.get("PATH", os.defpath), "/usr/sbin", "/sbin"))

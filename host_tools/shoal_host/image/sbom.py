@@ -19,7 +19,7 @@ Component = dict[str, str]
 
 
 def debian_components(packages: Path, used_files: AbstractSet[str]) -> Iterator[Component]:
-    """The packages of which at least one file is used."""
+    """Yield a component for each Debian package that contains at least one of `used_files`."""
     for listing in sorted(packages.iterdir()):
         heading, *files = listing.read_text("utf-8").splitlines()
         if any(file.removeprefix("./") in used_files for file in files):
@@ -30,14 +30,14 @@ def debian_components(packages: Path, used_files: AbstractSet[str]) -> Iterator[
 
 
 def python_components(wheels: Path) -> Iterator[Component]:
-    """The Python packages that are installed in a directory."""
+    """Yield a component for each Python package that is installed in the directory `wheels`."""
     for found in map(Distribution.at, sorted(wheels.glob("*.dist-info"))):
         name = found.name.lower().replace("_", "-")
         yield _component(name, found.version, f"pkg:pypi/{name}@{quote(found.version)}")
 
 
 def make_sbom(release: Release, components: Iterable[Component]) -> bytes:
-    """The document. It has neither a time nor a serial number, so that the image stays reproducible."""
+    """Return the SBOM as JSON. It omits the timestamp and serial number, to keep the image reproducible."""
     document = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",

@@ -20,7 +20,10 @@ _LIBRARY_DIRECTORIES: Final = ("lib/aarch64-linux-gnu", "usr/lib/aarch64-linux-g
 
 
 def matching(tree: Path, patterns: Iterable[str]) -> Iterator[Path]:
-    """The files and links that match, and those in directories that match. Raises Failure if a pattern finds none."""
+    """Yield the files and symlinks in `tree` that match `patterns`, recursing into matching directories.
+
+    Raises Failure if a pattern matches nothing.
+    """
     for pattern in patterns:
         found = sorted(tree.glob(pattern))
         if not found:
@@ -30,7 +33,7 @@ def matching(tree: Path, patterns: Iterable[str]) -> Iterator[Path]:
 
 
 def copy_files(tree: Path, files: Iterable[Path], leave_out: tuple[str, ...], root: Path) -> None:
-    """Copy files from `tree` to `root`, with the targets of links and the shared libraries of programs."""
+    """Copy `files` from `tree` to `root`, along with the symlink targets and shared libraries that they need."""
     waiting = [path for path in files if not any(fnmatch(str(path), pattern) for pattern in leave_out)]
     while waiting:
         path = waiting.pop()
@@ -47,10 +50,10 @@ def copy_files(tree: Path, files: Iterable[Path], leave_out: tuple[str, ...], ro
 
 
 def module_files(tree: Path, names: Iterable[str]) -> list[Path]:
-    """The files of kernel modules and of those they depend on, in the order in which they are loaded."""
+    """Return the files of the named kernel modules and their dependencies, in load order."""
     options = ("--dirname", tree, "--set-version", kernel_version(tree), "--config", os.devnull)
     lines = run("modprobe", *options, "--show-depends", "--all", *names).splitlines()
-    # A line may end with parameters from the command line of this machine's kernel.
+    # Drop everything after ".ko": modprobe may append module parameters from the build machine's kernel command line.
     files = (
         line.removeprefix("insmod ").rpartition(".ko")[0] for line in lines if line.startswith("insmod ")
     )

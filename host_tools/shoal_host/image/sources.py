@@ -28,7 +28,7 @@ class BoardModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Recipe(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What an image takes from Debian. `debian.toml` explains the fields."""
+    """The Debian packages, files and kernel modules that go into an image. `debian.toml` explains the fields."""
 
     suite: str
     python: str
@@ -41,11 +41,11 @@ class Recipe(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @cache
 def card_layout() -> Layout:
-    """The layout of every card."""
+    """Return the partition layout that all SD cards share."""
     return parse_layout((SOURCES / "layout.toml").read_bytes())
 
 
 @cache
 def recipe() -> Recipe:
-    """The recipe for images that are made of Debian's packages."""
+    """Return the image recipe from `debian.toml`."""
     return msgspec.toml.decode((SOURCES / "debian.toml").read_bytes(), type=Recipe)

@@ -1,4 +1,4 @@
-"""Adds shoal's own files to a root file system, whether Debian's packages or Buildroot made it."""
+"""Adds shoal's own files to a root file system, which may come from Debian's packages or from Buildroot."""
 
 from __future__ import annotations
 
@@ -23,11 +23,14 @@ _LINKS: Final = {
     "etc/resolv.conf": "/run/shoal/resolv.conf",
     "var/run": "/run",
 }
-"""The root file system is read-only, so files that differ between boards are links into memory."""
+"""Maps each symlink to its target.
+
+The root file system is read-only, so files that differ between boards are kept in RAM and linked from here.
+"""
 
 
 def add_system_files(root: Path, release: Release, modules: Iterable[str]) -> None:
-    """Add the overlay and the generated files. The board loads the kernel `modules` when it starts."""
+    """Add the overlay and the generated files to `root`. `modules` lists the kernel modules to load at boot."""
     add_directory(root, SOURCES / "overlay")
     for name in _MOUNT_POINTS:
         (root / name).mkdir(exist_ok=True)
@@ -57,7 +60,10 @@ def add_file(root: Path, name: str | Path, content: bytes, *, executable: bool =
 
 
 def _vacate(root: Path, name: str | Path) -> Path:
-    """Remove the file at `name`. Overwriting it could follow a link into the cache, or into this machine's files."""
+    """Remove whatever exists at `name` in `root`, and return the path.
+
+    Overwriting a file in place could follow a link, and so modify the build cache or a file of the build machine.
+    """
     path = root / name
     if not path.parent.resolve().is_relative_to(root.resolve()):
         raise Failure(

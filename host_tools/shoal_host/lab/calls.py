@@ -1,4 +1,4 @@
-"""Makes the lab's HTTP calls to nodes, and records each as an operation of the history."""
+"""Makes the lab's HTTP requests to nodes, and records each request as an operation in the history."""
 
 from __future__ import annotations
 
@@ -19,20 +19,20 @@ from shoal_host.lab.recorder import OperationRecord, Recorder
 
 
 def content_of(event_type: str, data: Any) -> str:
-    """A digest of an event's type and data that does not depend on the JSON formatting."""
+    """Return a digest of an event's type and data that does not depend on the JSON formatting."""
     text = msgspec.json.encode([event_type, data], order="deterministic")
     return hashlib.sha256(text).hexdigest()[:16]
 
 
 def name_of(client: str, number: int) -> str:
-    """An event's name in the history. It is also the event's id if the client sets one."""
+    """Return the name that identifies an event in the history. Clients also use it as the event id."""
     return f"{client}-{number}"
 
 
 def placed_event(event: dict[str, Any]) -> Placed:
-    """Convert an event from its HTTP representation."""
+    """Convert an event from an HTTP response to the `Placed` form that the history uses."""
     name, data = event["event_id"], event["data"]
-    # the store chose the id, so identify the event by its data
+    # If the store generated the event id, derive the event's name from its data instead.
     if not name.startswith("client-") and "client" in data:
         name = name_of(data["client"], data["n"])
     return Placed(
@@ -46,7 +46,7 @@ def placed_event(event: dict[str, Any]) -> Placed:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """A client's identity, the nodes that it calls, and the recorder of its calls."""
+    """A lab client's name, the nodes that it may call, and the recorder for its operations."""
 
     name: str
     rng: random.Random
@@ -60,7 +60,7 @@ class Caller:
 
 
 class Call:
-    """One operation from its beginning until it is recorded."""
+    """One client operation, from its invocation until it is recorded in the history."""
 
     def __init__(self, caller: Caller, kind: Kind, **fields: Any) -> None:
         self._session = caller.session
@@ -72,7 +72,10 @@ class Call:
         self.responded = True
 
     async def send(self, method: str, path: str, body: Any = None) -> dict[str, Any]:
-        """Send the request and return the response. A ShoalError other than StreamNotFound is recorded, then raised."""
+        """Send the request and return the response body.
+
+        Any ShoalError except StreamNotFound is recorded as the operation's outcome before it is raised.
+        """
         try:
             return await self._send(method, path, body)
         except StreamNotFound:
@@ -83,7 +86,7 @@ class Call:
             raise
 
     def end(self, outcome: Outcome, **fields: Any) -> None:
-        """Record the operation."""
+        """Record the operation in the history, with the given outcome."""
         completed_us = self._recorder.now_us()
         operation = Operation(
             number=self._number,

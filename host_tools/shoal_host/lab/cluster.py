@@ -24,7 +24,7 @@ _TIMEOUT: Final = aiohttp.ClientTimeout(total=1.0)
 _STOP_S: Final = 10.0
 _LAB_TOKEN: Final = "shoal lab"  # noqa: S105 - this is the token's name, not its secret
 
-# The limits are small, so that the behaviour at the limits is exercised constantly.
+# Use small storage limits, so that the nodes reach them constantly during a run.
 _STORAGE: Final = {
     "SHOAL_STORAGE_SEGMENT_BYTES": str(128 * 1024),
     "SHOAL_STORAGE_RESERVE_BYTES": str(1024 * 1024),
@@ -33,7 +33,7 @@ _STORAGE: Final = {
 
 
 class LabNode:
-    """One node's process. `died` is called if it exits unexpectedly."""
+    """One node's process. The callback `died` is called if the process exits unexpectedly."""
 
     def __init__(
         self,
@@ -121,11 +121,11 @@ class LabNode:
         self._signal(signal.SIGCONT)
 
     async def set_disk_faults(self, faults: DiskFaults) -> None:
-        """Replace the faults of the node's disk."""
+        """Set the faults that the node's disk simulates, replacing any previous faults."""
         await asyncio.to_thread(self._disk.tell, faults)
 
     async def ask(self, path: str) -> dict[str, Any] | None:
-        """The body of the response to a GET request, or None if the request fails."""
+        """GET `path` from the node, and return the response body, or None if the request fails."""
         with suppress(aiohttp.ClientError, TimeoutError):
             async with self._session.get(self.url + path, headers=self.headers, timeout=_TIMEOUT) as response:
                 if response.status == 200:
@@ -153,7 +153,7 @@ class LabNode:
 
 
 class LabCluster:
-    """Nodes on a network. `async with` starts them, and stops them all on exit."""
+    """The lab's nodes and their network. `async with` starts the nodes on entry and stops them on exit."""
 
     def __init__(self, places: Sequence[Place], network: Network, died: Callable[[str], None]) -> None:
         self._places = places
@@ -185,7 +185,10 @@ class LabCluster:
         await self._session.close()
 
     async def start_all(self) -> None:
-        """Start the nodes that are down, and wait for a leader and for every node's stores. Raises Unavailable."""
+        """Start the nodes that are down, and wait until the cluster is ready. Raises Unavailable.
+
+        The cluster is ready when it has a leader and every node lists its stores.
+        """
         for node in self.nodes:
             if not node.running:
                 await node.start()
@@ -200,15 +203,15 @@ class LabCluster:
         return leader_index(infos) is not None and all(info and info["stores"] for info in infos)
 
     async def leader(self) -> int | None:
-        """The index of the leader, or None if no node claims to lead."""
+        """Return the leader's index in `nodes`, or None if no node claims to be the leader."""
         return leader_index(await self.infos())
 
     async def term(self) -> int:
-        """The highest term that any node knows."""
+        """Return the highest Raft term that any node reports."""
         return max((info["node"]["term"] for info in await self.infos() if info), default=0)
 
     async def infos(self) -> list[dict[str, Any] | None]:
-        """Each node's `/v1/info`, or None for a node that does not respond."""
+        """Return each node's `/v1/info` response, with None for a node that does not respond."""
         return await asyncio.gather(*(node.ask("/v1/info") for node in self.nodes))
 
     def _options(self, number: int) -> list[str]:
@@ -219,5 +222,5 @@ class LabCluster:
 
 
 def _environ(environ: Mapping[str, str]) -> dict[str, str]:
-    """The environment without the variables that would change the nodes' configuration."""
+    """Return a node's environment: `environ` with all `SHOAL_` variables replaced by the lab's storage limits."""
     return {name: value for name, value in environ.items() if not name.startswith("SHOAL_")} | _STORAGE

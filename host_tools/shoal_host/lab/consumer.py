@@ -1,4 +1,7 @@
-"""Consumers of one subscription to all events. They acknowledge most events and let the rest be redelivered."""
+"""The lab's consumers, which share one subscription to all events.
+
+They acknowledge most events, and leave the rest to be redelivered.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ class Consumer:
 
     @property
     def name(self) -> str:
-        """The client name under which its operations are recorded."""
+        """The name under which this consumer's operations are recorded."""
         return self._caller.name
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -42,7 +45,7 @@ class Consumer:
                 await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
     async def take(self) -> list[dict[str, Any]] | None:
-        """Pull once and acknowledge most of the events. Returns them, or None if the pull failed."""
+        """Pull one batch of events, and usually acknowledge it. Return the batch, or None if the pull failed."""
         if not self._subscribed:
             subscribe = self._caller.begin("subscribe")
             if await _try_send(subscribe, "PUT", _PATH, _DEFINITION) is None:
@@ -75,7 +78,7 @@ async def drain(caller: Caller) -> None:
 
 
 async def _try_send(call: Call, method: str, path: str, body: dict[str, Any]) -> dict[str, Any] | None:
-    """The node's response, or None after an error, which is recorded."""
+    """Send the request and return the response body. On an error, record the error and return None."""
     try:
         return await call.send(method, path, body)
     except ShoalError:

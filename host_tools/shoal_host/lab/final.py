@@ -22,7 +22,7 @@ _POLL_S: Final = 0.2
 
 
 async def read_final(nodes: Sequence[LabNode]) -> tuple[list[Placed], list[str]]:
-    """The events of the first node, and a message for each node whose events differ. Raises Unavailable."""
+    """Return the first node's events, and a message for each node whose events differ. Raises Unavailable."""
     found = await _converge(nodes)
     stores = await asyncio.gather(*(_events(node) for node in nodes))
     digests = {node.node_id: digest(store) for node, store in zip(nodes, stores, strict=True)}
@@ -33,12 +33,15 @@ async def read_final(nodes: Sequence[LabNode]) -> tuple[list[Placed], list[str]]
 
 
 def digest(events: Sequence[Placed]) -> str:
-    """A digest of all events, including their versions and positions."""
+    """Return a digest of `events`, including their versions and positions."""
     return hashlib.sha256(msgspec.json.encode(events)).hexdigest()
 
 
 async def _converge(nodes: Sequence[LabNode]) -> list[str]:
-    """Wait until all nodes report the same head. Progress after healing is itself a property under test."""
+    """Wait until all nodes report the same head position, and return [].
+
+    On a timeout, return a list with one violation message, because the nodes must converge once faults are healed.
+    """
     heads: list[int | None] = []
     try:
         async with asyncio.timeout(CONVERGE_S):

@@ -20,7 +20,7 @@ class Injector:
         self._active: list[tuple[Fault, int]] = []
 
     async def begin(self, faults: tuple[Fault, ...]) -> list[str]:
-        """Inject the faults. The result names the affected nodes."""
+        """Inject the faults, and return the ids of the affected nodes."""
         taken = {fault.target for fault in faults}
         for fault in faults:
             target = fault.target
@@ -31,7 +31,7 @@ class Injector:
         return [self._cluster.nodes[target].node_id for _, target in self._active]
 
     async def end(self) -> None:
-        """Revert all injected faults, restart the nodes that are down, and wait for them. Raises Unavailable."""
+        """Revert all faults, restart the nodes that are down, and wait until they are ready. Raises Unavailable."""
         active, self._active = self._active, []
         await self._cluster.network.heal()
         for _, target in active:

@@ -1,10 +1,10 @@
 """Uses iproute2 to create and remove a network namespace per node and a bridge between them. Needs root.
 
-To cut a link, a node is given a wrong MAC address for its peer (ip-neighbour(8)). That drops packets
-silently, in one direction only, and needs no kernel module. A delay needs `netem` (tc-netem(8)).
+To cut a link, a node is given a wrong MAC address for its peer (ip-neighbour(8)). That drops packets silently, in one
+direction only, and needs no kernel module. A delay needs `netem` (tc-netem(8)).
 
-All names contain the process id of the lab that created them. A killed lab leaves its namespaces behind, and
-the next lab removes those whose process no longer runs.
+The names of all namespaces and links contain the process id of the lab run that created them. A run that is killed
+leaves them behind. The next run removes any whose process no longer exists.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from shoal_host.terminal.exits import Failure
 
 _UNUSED_MAC: Final = "02:00:00:00:00:00"
 _NET: Final = "198.18"
-"""This range is reserved for benchmarks (RFC 2544), so no real network uses it."""
+"""The prefix of the lab's IP addresses. RFC 2544 reserves it for benchmarks, so no real network uses it."""
 _NAMESPACE: Final = re.compile(r"shoal-lab-(\d+)-\d+")
 _LINK: Final = re.compile(r"shl(\d+)(?:b|n\d+)")
 
 
 class Namespaces:
-    """Gives the nodes the addresses from 198.18.X.2 up. The lab itself uses 198.18.X.1."""
+    """A `Network` with one namespace per node. Node addresses start at 198.18.X.2; the lab uses 198.18.X.1."""
 
     name = "namespaces"
 
@@ -99,7 +99,10 @@ class Namespaces:
 
 
 async def why_not(*, delays: bool) -> str:
-    """The reason why this process cannot create namespaces (with `delays`, if requested), or "" if it can."""
+    """Return the reason why this process cannot create network namespaces, or "" if it can.
+
+    If `delays` is true, also check that the kernel can delay packets.
+    """
     if os.geteuid() != 0:
         return "namespaces need root"
     if shutil.which("ip") is None or shutil.which("tc") is None:
@@ -119,7 +122,7 @@ async def why_not(*, delays: bool) -> str:
 
 
 async def remove_leftovers() -> None:
-    """Remove the namespaces and links that killed labs have left behind."""
+    """Remove the namespaces and links left behind by lab runs that were killed."""
     found = {
         int(match[1])
         for name in await _names()
@@ -138,11 +141,11 @@ async def _remove(pid: int) -> None:
         if namespace is not None and int(namespace[1]) == pid:
             await _output("ip", "netns", "del", name)
         elif link is not None and int(link[1]) == pid:
-            await _output("ip", "link", "del", name)  # it may have been removed with its namespace
+            await _output("ip", "link", "del", name)  # may fail if the link vanished with its namespace
 
 
 async def _names() -> Iterable[str]:
-    """Names of all namespaces and links."""
+    """Return the names of all network namespaces and links."""
     _, namespaces, _ = await _output("ip", "netns", "list")
     _, links, _ = await _output("ip", "-o", "link", "show")
     first = [line.split()[0] for line in namespaces.splitlines() if line.split()]

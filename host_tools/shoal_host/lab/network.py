@@ -22,13 +22,13 @@ class Network(Protocol):
         """Remove the network, whatever state it is in."""
 
     def host(self, node: int) -> str:
-        """The address of a node."""
+        """Return the IP address of a node."""
 
     def node_options(self, node: int) -> list[str]:
-        """Options of `shoal_host.lab.node` that put a node into this network."""
+        """Return the options of `shoal_host.lab.node` that attach a node to this network."""
 
     async def cut(self, source: int, target: int) -> None:
-        """Block the traffic in one direction between two nodes."""
+        """Block the traffic from node `source` to node `target`, but not the reverse."""
 
     async def delay(self, node: int, delay_ms: int) -> None:
         """Delay everything that a node sends to other nodes."""
@@ -38,7 +38,7 @@ class Network(Protocol):
 
 
 class Proxies:
-    """A proxy for each node and each peer that it dials. All nodes are on 127.0.0.1."""
+    """A `Network` with one TCP proxy for each ordered pair of nodes. All nodes are on 127.0.0.1."""
 
     name = "proxies"
 

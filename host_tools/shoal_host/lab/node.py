@@ -33,7 +33,7 @@ Address = tuple[str, int]
 
 
 class DetouringLoop(asyncio.SelectorEventLoop):
-    """An event loop that transparently redirects connections to certain addresses."""
+    """An event loop that redirects outgoing connections according to the address map `detours`."""
 
     def __init__(self, detours: Mapping[Address, Address]) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class DetouringLoop(asyncio.SelectorEventLoop):
     async def create_connection(
         self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
     ) -> Any:
-        """Connect like asyncio, but to the redirected address if there is one."""
+        """Open a connection as asyncio does, but to the replacement address if `detours` has one."""
         if (host, port) in self._detours:
             if options.get("ssl") and options.get("server_hostname") is None:
                 options["server_hostname"] = host

@@ -1,7 +1,8 @@
-"""A TCP proxy in the lab's process, which injects network faults between two nodes without needing privileges.
+"""A TCP proxy in the lab's process, which injects network faults between two nodes without privileges.
 
-Each pair of dialling and dialled node has its own proxy, so the sender is always known. `shoal_host.lab.node`
-redirects the nodes to it. A cut holds bytes back instead of losing them, as TCP retransmission does.
+Each ordered pair of nodes has its own proxy, so the sender is always known. `shoal_host.lab.node` redirects a node's
+outgoing connections to these proxies. During a cut, bytes are held back rather than dropped, which mimics TCP
+retransmission.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ _WAITING_CHUNKS: Final = 64
 
 
 class Direction:
-    """One direction between two nodes. Its faults affect all their connections."""
+    """The fault state of the traffic from one node to another. It applies to all connections between the two."""
 
     def __init__(self) -> None:
         self.delay_s = 0.0
@@ -45,7 +46,10 @@ class Direction:
 
 
 class Proxy:
-    """Forwards one node's connections to another. `out` is the direction from the dialling node, `back` the reverse."""
+    """Forwards one node's connections to another node.
+
+    `out` is the direction away from the dialling node, and `back` is the reverse direction.
+    """
 
     def __init__(self, host: str, port: int, out: Direction, back: Direction) -> None:
         self._target = (host, port)
@@ -77,15 +81,15 @@ class Proxy:
         assert task is not None  # noqa: S101 - the server runs this callback in a task
         self._tasks.add(task)
         try:
-            with suppress(asyncio.CancelledError):  # `drop` cancels it, which needs no report
+            with suppress(asyncio.CancelledError):  # cancellation by `drop` is not an error
                 await self._connect(reader, writer)
         finally:
             self._tasks.discard(task)
             writer.transport.abort()
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await self._out.passable()  # the SYN
-        await self._back.passable()  # the SYN-ACK
+        await self._out.passable()  # simulate the SYN
+        await self._back.passable()  # simulate the SYN-ACK
         try:
             far_reader, far_writer = await asyncio.open_connection(*self._target, limit=_CHUNK)
         except OSError:

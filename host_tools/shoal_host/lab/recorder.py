@@ -42,13 +42,13 @@ class FaultRecord(msgspec.Struct, frozen=True, tag_field="line", tag="fault"):
 
 
 class Kept(msgspec.Struct, frozen=True, tag_field="line", tag="final"):
-    """An event that the store held at the end."""
+    """An event that was in the store at the end of the run."""
 
     event: Placed
 
 
 class Found(msgspec.Struct, frozen=True, tag_field="line", tag="found"):
-    """A problem that the checkers cannot derive from the file, such as a node that crashed.
+    """A problem observed during the run that the recorded operations do not reveal, such as a node crash.
 
     `fatal` means that the run could not continue, so the store's final contents are unknown.
     """
@@ -61,7 +61,10 @@ Line = Began | OperationRecord | FaultRecord | Kept | Found
 
 
 class Recorder:
-    """Records lines as they arrive. Use it as a context manager; its clock starts with it."""
+    """Records a run's history in memory and in a file. Use it as a context manager.
+
+    Timestamps count from the creation of the recorder.
+    """
 
     def __init__(self, path: Path, *, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self._path = path
@@ -78,11 +81,11 @@ class Recorder:
         self._file.close()
 
     def now_us(self) -> int:
-        """Microseconds since the run began."""
+        """Return the number of microseconds since the run began."""
         return (self._monotonic_ns() - self._origin_ns) // 1_000
 
     def number(self) -> int:
-        """The number of the next operation."""
+        """Allocate and return the next operation number."""
         return next(self._numbers)
 
     def add(self, line: Line) -> None:
@@ -92,7 +95,7 @@ class Recorder:
 
 
 def read_lines(path: Path) -> list[Line]:
-    """Read a history file. Raises ConfigError if it is not one."""
+    """Read a history file. Raises ConfigError if a line is not a valid history record."""
     lines: list[Line] = []
     decode = msgspec.json.Decoder[Any](Line).decode
     with path.open("rb") as file:

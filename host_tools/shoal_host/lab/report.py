@@ -1,4 +1,4 @@
-"""Builds a run's report from its recorded lines, without I/O: operations per fault, outages and violations."""
+"""Builds a run's report from its history, without I/O: operations per fault, outages and violations."""
 
 from __future__ import annotations
 
@@ -16,17 +16,18 @@ from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, Line, Opera
 from shoal_host.lab.schedule import NONE
 
 QUORUM_FROM: Final = 3
-"""The smallest cluster that stays available while one node is faulty."""
+"""The smallest cluster size that stays available while one node is faulty."""
 ELECTED_MS: Final = 10_000
-"""Twice the longest election timeout. A fault that lasts longer must have led to a new leader."""
+"""Twice the longest election timeout. If a fault lasts longer, the healthy nodes must have a leader."""
 
 
 class FaultRow(msgspec.Struct, frozen=True):
-    """What happened under one kind of fault.
+    """The statistics for one kind of fault.
 
-    Started operations and acknowledged appends are counted from the injection until the effects were gone.
-    `acked_during` counts only while the fault was active, which was `stayed_ms` in total. `longest_gap_ms` is
-    the longest time without an acknowledgement while no second node was faulty.
+    `operations` counts started operations and `acked` counts acknowledged appends, both from each injection until its
+    effects were gone. `acked_during` counts acknowledged appends only while the fault was active. `stayed_ms` is the
+    total active time. `longest_gap_ms` is the longest time without an acknowledgement, ignoring episodes with two
+    simultaneous faults.
     """
 
     fault: str
@@ -83,7 +84,7 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
 def fault_rows(
     operations: Sequence[Operation], faults: Sequence[FaultRecord], began: Began
 ) -> list[FaultRow]:
-    """One row for each planned kind of fault, and one for the time before the first fault."""
+    """Return one row for each planned kind of fault, and one row for the period before the first fault."""
     acks_us = sorted(operation.completed_us or 0 for operation in operations if _acked(operation))
     begun_us = sorted(operation.invoked_us for operation in operations)
     rows = []
@@ -112,7 +113,10 @@ def _count(sorted_us: Sequence[int], begin_us: int, end_us: int) -> int:
 
 
 def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
-    """Report each fault during which no operation ran or succeeded, because such a run proves nothing."""
+    """Return a message for each fault under which no operation ran or succeeded.
+
+    A run without successful operations proves nothing about that fault.
+    """
     found = []
     for row in rows:
         if row.times == 0:
@@ -127,7 +131,7 @@ def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
 
 
 def _longest_gap_us(acks_us: Sequence[int], record: FaultRecord) -> int:
-    """The longest time without an acknowledgement that begins or ends while the fault is active."""
+    """Return the longest interval without an acknowledgement during the fault and the recovery from it."""
     first, last = bisect_left(acks_us, record.begin_us), bisect_left(acks_us, record.over_us)
     after = acks_us[last] if last < len(acks_us) else record.over_us
     marks = [record.begin_us, *acks_us[first:last], after]
@@ -144,6 +148,6 @@ def _outcome(operation: Operation) -> str:
 
 
 def fields(report: Report) -> dict[str, Any]:
-    """The report's fields for JSON output."""
+    """Return the report's fields for JSON output."""
     value: dict[str, Any] = msgspec.to_builtins(report)
     return {"ok": not report.violations} | value

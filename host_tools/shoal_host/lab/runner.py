@@ -41,7 +41,7 @@ class Plan:
     network: NetworkName = "auto"
     clients: int = 8
     kinds_requested: bool = False
-    """Whether these kinds of fault were explicitly requested, so that none may be skipped."""
+    """Whether the user chose `kinds` explicitly. If so, no kind of fault may be skipped."""
 
 
 async def run(plan_: Plan, log: Callable[[str], None]) -> Report:
@@ -68,7 +68,7 @@ async def run(plan_: Plan, log: Callable[[str], None]) -> Report:
                 log("all nodes are killed and started again, then their events are compared")
                 await _restart_all(cluster)
                 await _record_final_state(cluster, plan_, recorder)
-            except Unavailable as error:  # a node that does not recover is a finding of the run
+            except Unavailable as error:  # a node that fails to recover is reported as a violation
                 recorder.add(Found(f"the run could not continue: {error}", fatal=True))
     log(f"checking {len(recorder.lines):,} lines of history")
     return evaluate(recorder.lines, elections=elections, history=str(path))
@@ -81,7 +81,10 @@ async def _run_episodes(
     recorder: Recorder,
     log: Callable[[str], None],
 ) -> None:
-    """Run all episodes under load. A late episode keeps its length and delays the following ones."""
+    """Run all fault episodes under load.
+
+    An episode that starts late is not shortened, so it delays the following episodes.
+    """
     injector = Injector(cluster, lambda what: log(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
     async with Workload(plan_.clients, plan_.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
@@ -121,7 +124,7 @@ async def _restart_all(cluster: LabCluster) -> None:
 
 
 async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
-    """Choose the network, and lay out the nodes in it."""
+    """Choose the kind of network, and assign each node its addresses and directories."""
     numbers = range(plan_.nodes)
     node_ids = [f"n{number + 1}" for number in numbers]
     tls: dict[str, Path] = {}
@@ -148,7 +151,10 @@ async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
 
 
 async def _without_unsupported_faults(plan_: Plan, log: Callable[[str], None]) -> Plan:
-    """Drop delay faults if namespaces are wanted and the kernel cannot delay, unless they were requested."""
+    """Return the plan without delay faults if it uses namespaces and the kernel lacks `netem`.
+
+    Delay faults that the user requested explicitly are kept.
+    """
     if plan_.network != "namespaces" or plan_.kinds_requested or "delay" not in plan_.kinds:
         return plan_
     if await namespaces.why_not(delays=False) or not await namespaces.why_not(delays=True):
@@ -158,7 +164,7 @@ async def _without_unsupported_faults(plan_: Plan, log: Callable[[str], None]) -
 
 
 async def _has_namespaces(plan_: Plan) -> bool:
-    """Whether each node gets its own namespace. Raises ConfigError if namespaces are requested but unavailable."""
+    """Return whether to use network namespaces. Raises ConfigError if they are requested but unavailable."""
     if plan_.network == "proxies" or (plan_.network == "auto" and plan_.nodes == 1):
         return False
     reason = await namespaces.why_not(delays="delay" in plan_.kinds)

@@ -26,9 +26,9 @@ _BEFORE_S: Final = 2.0
 class Fault(msgspec.Struct, frozen=True):
     """One fault of one node.
 
-    `target` is the node's number, or None for the leader at the time of injection. `outwards` selects the
-    direction that a one-way cut blocks. `amount_ms` is the added network or disk latency or, with `once`, the
-    length of a single disk stall.
+    `target` is the node's index, or None for whichever node is the leader at injection time. `outwards` says whether a
+    one-way cut blocks outgoing or incoming traffic. `amount_ms` is the added network or disk latency. If `once` is set,
+    `amount_ms` is instead the length of a single disk stall.
     """
 
     kind: Kind
@@ -50,7 +50,10 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class Episode(msgspec.Struct, frozen=True):
-    """Faults that are injected together at `begin_s` into the run, last for `hold_s`, and are over by `end_s`."""
+    """A set of faults that are injected together.
+
+    They start `begin_s` seconds into the run and stay active for `hold_s` seconds. The recovery period ends at `end_s`.
+    """
 
     begin_s: float
     hold_s: float
@@ -59,7 +62,10 @@ class Episode(msgspec.Struct, frozen=True):
 
 
 def choose_kinds(wanted: Sequence[str], nodes: int) -> tuple[Kind, ...]:
-    """The requested kinds of fault, or by default all that apply to this many nodes. Raises ConfigError."""
+    """Return the `wanted` kinds of fault, or all that apply to `nodes` nodes if none are wanted.
+
+    Raises ConfigError.
+    """
     possible = [kind for kind in KINDS if nodes > 1 or kind not in BETWEEN_NODES]
     for kind in wanted:
         if kind not in KINDS:

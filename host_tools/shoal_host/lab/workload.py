@@ -46,7 +46,7 @@ class Client:
 
     @property
     def name(self) -> str:
-        """The client name under which its operations are recorded."""
+        """The name under which this client's operations are recorded."""
         return self._name
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -76,7 +76,7 @@ class Client:
         return await self._append(self._name, self._events(), self._own_version)
 
     async def _append_shared(self) -> bool:
-        """Append to a stream that all clients write, expecting any version or the one last seen."""
+        """Append to a stream that all clients write, expecting either any version or the last version seen."""
         stream_id = self._rng.choice(_SHARED)
         expected = self._rng.choice((ANY_VERSION, self._seen.get(stream_id, NO_STREAM)))
         return await self._append(stream_id, self._events(), expected)
@@ -85,7 +85,7 @@ class Client:
         return await self._read(self._rng.choice((self._name, *_SHARED)), self._rng.choice(_CONSISTENCIES))
 
     def _events(self) -> list[dict[str, Any]]:
-        """Create one or more events. Most have client-chosen ids, by which the store detects duplicates."""
+        """Create one or more events. Most batches have client-chosen ids, so the store can detect duplicates."""
         made: list[dict[str, Any]] = []
         own_ids = self._rng.random() < 0.7
         for _ in range(self._rng.choice((1, 1, 1, 2, 5))):
@@ -134,7 +134,7 @@ class Client:
             self._own_version = version
 
     async def _read(self, stream_id: str, consistency: Consistency) -> bool:
-        """Read the last known events of a stream, and any newer ones."""
+        """Read the last few events of a stream that this client has seen, and any newer events."""
         after = max(0, self._seen.get(stream_id, NO_STREAM) - 3)
         call = self._caller.begin("read", stream_id=stream_id, consistency=consistency, after=after)
         path = f"/v1/streams/{stream_id}?from={after}&limit={_PAGE}&consistency={consistency}"
@@ -201,7 +201,7 @@ class Workload:
         self._tasks.append(asyncio.create_task(client.run(self._stop), name=client.name))
 
     def check(self) -> None:
-        """Raise the exception of any failed client. It indicates a bug in the lab or an invalid response."""
+        """Re-raise the exception of any failed client, which means a bug in the lab or an invalid response."""
         for task in self._tasks:
             if task.done():
                 task.result()

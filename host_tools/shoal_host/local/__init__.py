@@ -1,4 +1,4 @@
-"""Runs nodes, clusters and agents as child processes on this machine.
+"""Runs nodes, clusters and agents as child processes, for `shoal up`, the lab and the benchmark.
 
-`shoal up`, the lab and the benchmark use it. It also inspects the data directories of local nodes.
+This package also inspects the data directories of local nodes.
 """

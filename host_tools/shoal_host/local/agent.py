@@ -1,7 +1,7 @@
-"""Runs the agent next to a node that `shoal up` started, and prints the agent's readings.
+"""Runs the board agent next to a node that `shoal up` started, and prints the agent's readings.
 
-A node requires tokens as soon as the first token exists. The agent and the printing then continue with a token that
-is created for them.
+A running node starts to require tokens as soon as its first token is created. This module then creates a token of its
+own, so that the agent can keep appending readings and `shoal up` can keep printing them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _MEASURED: Final = "board_measured"
 
 
 class LocalAgent:
-    """The board agent of `node`. It can also write to the other nodes of the cluster."""
+    """The board agent process for `node`. The agent is also given the URLs of the cluster's other nodes."""
 
     def __init__(self, node: LocalNode, interval_s: float, on_output: Callable[[str], None]) -> None:
         self._node = node
@@ -45,7 +45,10 @@ class LocalAgent:
         )
 
     async def supervise(self) -> None:
-        """Report when the agent exits, or restart it with a token if the node has started to require one."""
+        """Wait for the agent to exit, and report the exit.
+
+        If the node has started to require a token, restart the agent with a token instead.
+        """
         while self._child is not None:
             code = await self._child.ended()
             if not await _renewed(self._node, self._used_token):
@@ -55,7 +58,7 @@ class LocalAgent:
             await self.start()
 
     async def stop(self) -> None:
-        """Stop the agent, which first appends its remaining readings."""
+        """Stop the agent gracefully, which lets it append its remaining readings."""
         if self._child is not None:
             await self._child.stop(STOP_S)
 
@@ -66,7 +69,7 @@ class LocalAgent:
 
 
 async def show_readings(node: LocalNode) -> None:
-    """Print one line per reading. An error is printed once and ends the printing; the node keeps running."""
+    """Print one line per reading. On an error, print the error and return; the node keeps running."""
     after: int | None = None
     while True:
         used = node.token.text

@@ -22,7 +22,10 @@ _LINE_BYTES: Final = 64 * 1024
 
 
 async def spawn(*command: str, stdout: int = DEVNULL, stderr: int = PIPE, **options: Any) -> Process:
-    """Start a process that exits when this one does. It has its own session, so Ctrl-C does not reach it."""
+    """Start a child process that exits when its parent does.
+
+    The child runs in its own session, so Ctrl-C does not reach it.
+    """
     wrapper = (sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid()))
     return await asyncio.create_subprocess_exec(
         *wrapper, *command, stdin=DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True, **options
@@ -30,7 +33,7 @@ async def spawn(*command: str, stdout: int = DEVNULL, stderr: int = PIPE, **opti
 
 
 async def terminate(process: Process, grace_s: float) -> bool:
-    """Send SIGTERM and wait. Returns false if the process is still running after `grace_s`."""
+    """Send SIGTERM, wait up to `grace_s` seconds, and return whether the process has exited."""
     if process.returncode is None:
         with suppress(ProcessLookupError):
             process.terminate()
@@ -40,14 +43,14 @@ async def terminate(process: Process, grace_s: float) -> bool:
 
 
 async def poll(check: Callable[[], Awaitable[T | None]], interval_s: float = _POLL_S) -> T:
-    """Call `check` until it returns a true value, and return that value. The caller sets the timeout."""
+    """Call `check` until it returns a true value, and return that value. There is no timeout."""
     while not (result := await check()):  # noqa: ASYNC110 - another process has no event to wait on
         await asyncio.sleep(interval_s)
     return result
 
 
 async def unless_exited(process: Process, work: Coroutine[Any, Any, T], timeout_s: float) -> T | None:
-    """Returns the result of `work`, or None if the process exits or the timeout expires first."""
+    """Return the result of `work`, or None if the process exits or the timeout expires first."""
     exited, working = asyncio.create_task(process.wait()), asyncio.create_task(work)
     try:
         await asyncio.wait((exited, working), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
@@ -82,11 +85,11 @@ class Child:
 
     @property
     def running(self) -> bool:
-        """Whether the process has not exited yet."""
+        """Whether the process is still running."""
         return self.process.returncode is None
 
     async def ended(self) -> int:
-        """Wait until the process exits. Returns the exit code, which is negative for a signal."""
+        """Wait until the process exits, and return its exit code (negative if a signal killed it)."""
         code = await self.process.wait()
         await asyncio.wait((self._reader,), timeout=1)
         return code
@@ -119,7 +122,7 @@ class Child:
 
 
 async def _line(stream: asyncio.StreamReader) -> bytes:
-    """Read the next line, or nothing at the end of the stream. An overlong line is replaced by a placeholder."""
+    """Return the next line, or b"" at the end of the stream. An overlong line is replaced by a placeholder."""
     try:
         return await stream.readline()
     except ValueError:

@@ -59,11 +59,14 @@ class LocalCluster:
             raise
 
     async def leader(self) -> str | None:
-        """The leader, as reported by the nodes that respond."""
+        """Return the leader's node id, or None if no responding node claims to be the leader."""
         return _leader_id(await self._infos())
 
     async def until_led(self) -> str:
-        """Wait until there is a leader and every node has its stores, and return the leader. Raises Unavailable."""
+        """Wait until there is a leader and every node lists its stores, and return the leader's id.
+
+        Raises Unavailable.
+        """
         try:
             return await asyncio.wait_for(poll(self._leader_when_ready, _POLL_S), READY_S)
         except TimeoutError:
@@ -73,7 +76,8 @@ class LocalCluster:
 
     async def _leader_when_ready(self) -> str | None:
         infos = await self._infos()
-        # A token limited to some streams sees no stores. Nodes with tokens have run before, so their stores exist.
+        # Skip the check for stores if tokens are in use, because a token that is limited to certain streams cannot list
+        # stores. Nodes that require tokens have run before, so their stores exist.
         limited = any(token.text for token in self._tokens)
         return _leader_id(infos) if all(info and (info["stores"] or limited) for info in infos) else None
 
@@ -97,13 +101,16 @@ class LocalCluster:
             node.child.kill()
 
     async def kill(self, number: int) -> None:
-        """Kill a running node, counted from 0, and wait until it has exited."""
+        """Kill the running node with the zero-based index `number`, and wait until it has exited."""
         self._watching.pop(number).cancel()
         self.nodes[number].child.kill()
         await self.nodes[number].child.ended()
 
     async def restart(self, number: int) -> None:
-        """Start a node that is down. It need not become ready, since there may be no quorum. Raises ShoalError."""
+        """Start a node that is down. Raises ShoalError.
+
+        This does not wait for the node to become ready, since there may be no quorum.
+        """
         await self._start(number, wait_ready=False)
 
     async def _start(self, number: int, *, wait_ready: bool = True) -> None:
@@ -127,7 +134,10 @@ class LocalCluster:
 
 
 def leader_index(infos: Sequence[dict[str, Any] | None]) -> int | None:
-    """The index of the `/v1/info` response from the leader. If several nodes claim to lead, the highest term wins."""
+    """Return the index of the leader's `/v1/info` response in `infos`, or None if there is no leader.
+
+    If several nodes claim to be the leader, the node with the highest term is chosen.
+    """
     nodes = {number: info["node"] for number, info in enumerate(infos) if info}
     leaders = [(node["term"], number) for number, node in nodes.items() if node["role"] == "leader"]
     return max(leaders)[1] if leaders else None

@@ -34,17 +34,20 @@ class Place:
 
 
 def shoald_arguments(data_dir: Path, listen: str, options: Sequence[str] = ()) -> list[str]:
-    """The arguments that make Python run `shoald`."""
+    """Return the arguments for the Python interpreter that run `shoald`."""
     return ["-m", "shoal", "--data-dir", str(data_dir), "--listen", listen, *options]
 
 
 def shoald_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """All options of one node's `shoald`."""
+    """Return all `shoald` options for the node at `place`."""
     return ["--data-dir", str(place.data_dir), "--listen", place.listen, *cluster_options(place, places)]
 
 
 def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """The options that make a node a member of this cluster. With only one place, the node runs without a cluster."""
+    """Return the `shoald` options that make the node at `place` a member of the cluster of `places`.
+
+    If `places` has only one entry, the node runs standalone.
+    """
     options = ["--node-id", place.node_id]
     if len(places) == 1:
         return options
@@ -61,8 +64,8 @@ def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
 def places_in(data_dir: Path, listen: str, count: int) -> list[Place]:
     """Lay out nodes n1, n2, ... below one directory, on consecutive ports that start at the port of `listen`.
 
-    Peer ports are 100 higher. The layout is deterministic, so the addresses that a cluster has stored for its
-    members stay valid. Raises ConfigError.
+    Each node's peer port is its client port plus 100. The layout is deterministic, so the member addresses that a
+    cluster has stored stay valid across runs. Raises ConfigError.
     """
     host, port = split_address(listen)
     if port + _PEERS_ABOVE + count > 65_535:
@@ -89,7 +92,7 @@ def places_on_free_ports(directory: Path, node_ids: Sequence[str]) -> list[Place
 
 
 def count_nodes(data_dir: Path) -> int:
-    """The number of cluster nodes that were created below a directory."""
+    """Return the number of cluster nodes that were created below `data_dir`."""
     return sum(1 for path in data_dir.glob("tls/n*") if path.is_dir())
 
 
@@ -123,9 +126,10 @@ def issue_identities(directory: Path, node_ids: Sequence[str]) -> dict[str, Path
 
 
 def free_ports(count: int) -> list[int]:
-    """Distinct loopback ports that are currently free.
+    """Return `count` distinct loopback ports that are currently free.
 
-    They lie below the kernel's ephemeral range, so no outgoing connection takes the port of a node that is down.
+    The ports are below the kernel's ephemeral range, so an outgoing connection cannot take a node's port while the node
+    is down.
     """
     found: list[int] = []
     while len(found) < count:
@@ -139,5 +143,5 @@ def free_ports(count: int) -> list[int]:
 
 
 def free_port() -> int:
-    """One loopback port that is currently free."""
+    """Return one loopback port that is currently free."""
     return free_ports(1)[0]

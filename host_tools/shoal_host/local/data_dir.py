@@ -12,7 +12,7 @@ from shoal_host.local.cluster_layout import count_nodes
 
 
 def refuse_cluster(data_dir: Path) -> None:
-    """Raises ConfigError for a directory of `shoal up --nodes`, in which each node has its own subdirectory."""
+    """Raise ConfigError if `data_dir` is the parent directory of several nodes, from `shoal up --nodes`."""
     if count_nodes(data_dir):
         raise ConfigError(
             "--data-dir",
@@ -21,19 +21,19 @@ def refuse_cluster(data_dir: Path) -> None:
 
 
 def has_board(data_dir: Path) -> bool:
-    """Whether a node was ever started on this directory."""
+    """Return whether a node was ever started on this directory."""
     return (data_dir / "db" / "CURRENT").exists()
 
 
 def require_board(data_dir: Path) -> None:
-    """Raises NotFound if no node was ever started on the directory, and ConfigError if it holds several nodes."""
+    """Raise NotFound if no node was ever started on `data_dir`, or ConfigError if it contains several nodes."""
     refuse_cluster(data_dir)
     if not has_board(data_dir):
         raise NotFound(f"no node has been started on {data_dir}; name another with --data-dir")
 
 
 def database_file(data_dir: Path, store: str) -> Path:
-    """The SQLite file of `store`. Raises NotFound with the names of the existing stores."""
+    """Return the path of the SQLite file of `store`. Raises NotFound, whose message lists the existing stores."""
     require_board(data_dir)
     files = _database_files(data_dir)
     if store not in files:
@@ -47,7 +47,7 @@ def database_file(data_dir: Path, store: str) -> Path:
 
 
 def _database_files(data_dir: Path) -> dict[str, Path]:
-    """The newest file of each store, in the generation that is in use."""
+    """Map each store's name to its newest database file in the directory that `db/CURRENT` names."""
     root = data_dir / "db"
     directory = root / (root / "CURRENT").read_text("utf-8", "replace").strip()
     found: dict[str, tuple[int, Path]] = {}
@@ -59,7 +59,7 @@ def _database_files(data_dir: Path) -> dict[str, Path]:
 
 
 def in_use(data_dir: Path) -> bool:
-    """Whether a `shoald` runs on this directory."""
+    """Return whether a `shoald` is running on this directory."""
     try:
         descriptor = os.open(data_dir / "LOCK", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -42,7 +42,7 @@ class LocalNode:
     others: tuple[str, ...] = ()
 
     def fields(self) -> dict[str, object]:
-        """The fields that `shoal up --json` prints."""
+        """Return the fields that `shoal up --json` prints for this node."""
         return {
             "id": self.node_id,
             "url": self.url,
@@ -52,7 +52,7 @@ class LocalNode:
 
 
 class Died(Failure):
-    """A child process ended unexpectedly. The detail ends with its last lines of output."""
+    """A child process exited unexpectedly. The error message includes the process's last lines of output."""
 
     code = "process-ended"
     title = "A process ended"
@@ -64,7 +64,10 @@ class Died(Failure):
 
 
 def require_free(listen: str, choose: str = "--listen {}") -> None:
-    """Raises ConfigError if the address is unusable. `choose` is the template of the advice in the message."""
+    """Raise ConfigError if the address `listen` cannot be bound.
+
+    `choose` is a format string for the option that the message suggests; `{}` stands for another address.
+    """
     try:
         host, port = split_address(listen)
     except ValueError as error:
@@ -88,13 +91,13 @@ def _unusable(listen: str, port: int, error: OSError, choose: str) -> str:
 
 
 def require_unused(data_dir: Path) -> None:
-    """Raises ConfigError if a `shoald` runs on the directory. Call this before changing anything in it."""
+    """Raise ConfigError if a `shoald` is running on `data_dir`. Call this before modifying the directory."""
     if in_use(data_dir):
         raise ConfigError("--data-dir", f"{data_dir} is in use by another shoald: stop it, or choose another")
 
 
 def url_of(listen: str) -> str:
-    """The URL at which this machine reaches a node that listens on `HOST:PORT`."""
+    """Return the URL at which this machine reaches a node that listens on `HOST:PORT`."""
     host, _, port = listen.rpartition(":")
     return f"http://{_LOOPBACK_FOR_WILDCARD.get(host, host)}:{port}"
 
@@ -119,7 +122,8 @@ async def start_node(
     try:
         info = await _until_ready(child, url, token.text, "/readyz" if wait_ready else "/livez")
     except Died as error:
-        # The directory of a cluster member must not be opened as a single node.
+        # Find a more specific exit code by reopening the directory. Skip this if there are `options`: the node may be a
+        # cluster member, whose directory must not be opened as a single node.
         if error.exit_code == ERROR and not options:
             error.exit_code = await _code_of_opening(data_dir)
         raise
@@ -130,9 +134,9 @@ async def start_node(
 
 
 async def _code_of_opening(data_dir: Path) -> int:
-    """The exit code for the error that kept `shoald` from opening its directory.
+    """Return the exit code for the error that kept `shoald` from opening `data_dir`.
 
-    The directory is opened again in this process, in order to get the exception itself.
+    The directory is opened again in this process to reproduce the exception.
     """
     from shoal.__main__ import read_config
     from shoal.node.node import Node
@@ -148,7 +152,7 @@ async def _code_of_opening(data_dir: Path) -> int:
 
 
 async def info_of(node: LocalNode) -> dict[str, Any] | None:
-    """The node's response to `GET /v1/info`, or None if the request fails or takes more than a second.
+    """Return the node's response to `GET /v1/info`, or None if the request fails or takes over a second.
 
     If the node has started to require tokens, a token is created for the next call.
     """
@@ -169,7 +173,7 @@ async def info_of(node: LocalNode) -> dict[str, Any] | None:
 
 
 async def until_admitted(node: LocalNode) -> None:
-    """Wait until every responding node accepts the new token. Nodes reload their tokens a few times a second."""
+    """Wait until every responding node accepts `node.token`. Nodes reload their tokens a few times a second."""
     import aiohttp
 
     with suppress(TimeoutError):
@@ -180,7 +184,7 @@ async def until_admitted(node: LocalNode) -> None:
 
 
 async def is_ok(session: aiohttp.ClientSession, url: str) -> bool:
-    """Whether a GET request succeeds with status 200."""
+    """Return whether a GET request to `url` succeeds with status 200."""
     import aiohttp
 
     with suppress(aiohttp.ClientError):
@@ -212,7 +216,7 @@ async def _info_when_ok(url: str, token: str | None, path: str) -> dict[str, Any
 
 
 async def _accepts_token(session: aiohttp.ClientSession, url: str) -> bool:
-    """Whether a node accepts the session's token. Raises TimeoutError if the node is paused."""
+    """Return whether a node accepts the session's token. Raises TimeoutError if the node is paused."""
     async with asyncio.timeout(_RESPONSE_S), session.get(f"{url}/v1/info") as response:
         return response.status != 401
 

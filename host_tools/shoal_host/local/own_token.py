@@ -11,15 +11,20 @@ from shoal.security.tokens import TokenFile, check_sendable, find, make_token
 OWN_NAME: Final = "shoal up"
 _ROLE: Final = "append"
 _STREAMS: Final = ("board-*",)
-"""The streams that agents write. This is a pattern because the node's name is unknown until the node responds."""
+"""The streams that board agents write to.
+
+A wildcard is needed because the token is created before the node's name is known.
+"""
 
 
 class OwnToken:
-    """SHOAL_TOKEN if it is set, and otherwise a token for this run that can only append to and read `board-*`.
+    """The access token that `shoal up` uses for one of its nodes.
 
-    `text` is the token to send, or None while the node requires none. A node starts to require tokens when the
-    first one is created, even while it runs. The nodes of a cluster share their tokens, so each node's token needs
-    a different `name`.
+    If SHOAL_TOKEN is set, it is passed as `given` and used. Otherwise a temporary token is created, which can only read
+    and append to `board-*`. `text` is the token to send, or None while the node requires none.
+
+    A node starts to require tokens as soon as its first token is created, even while it is running. The nodes of a
+    cluster share their tokens, so each node's token needs a different `name`.
     """
 
     def __init__(self, data_dir: Path, given: str | None, name: str = OWN_NAME) -> None:
@@ -32,10 +37,10 @@ class OwnToken:
         self._made: set[str] = set()
 
     def begin(self) -> None:
-        """Revoke the tokens of a run that was killed, and create a token if the node requires one.
+        """Revoke any tokens left by an earlier run that was killed, and create a token if the node requires one.
 
-        The caller must be the only user of the data directory, or another run would lose its token. Tokens of this
-        run are kept, since the agent continues to use its token when a node is restarted.
+        The caller must be the only user of the data directory; otherwise this would revoke another run's token. Tokens
+        created by the current run are kept, because the agent keeps using its token when a node restarts.
         """
         for token in self._file.tokens():
             if token.name == self._name and token.id not in self._made:
@@ -43,7 +48,10 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Create a token if the node requires one and does not know the current one. A given token is kept."""
+        """Create a token if the node requires one and `text` is not valid there.
+
+        A token that the user supplied is never replaced.
+        """
         if self._given or not self._file.guards():
             return
         if self.text is not None and find(self._file.tokens(), self.text) is not None:

@@ -33,17 +33,23 @@ Let your program set the clock, as with ntptime.settime(), or use certificates t
 
 
 def needs_clock(ca: str) -> bool:
-    """Whether the authority in a device's settings is not yet valid for a clock that nobody has set."""
+    """Return whether a device must set its clock before it accepts the CA certificate `ca`.
+
+    An unset clock may show the year 2000, when the certificate may not be valid yet.
+    """
     return load_der_x509_certificate(b64decode(ca)).not_valid_before_utc.year >= 2000
 
 
 def has_loopback(urls: Sequence[str]) -> bool:
-    """Whether any of the URLs works only on this machine."""
+    """Return whether any of the URLs has a loopback host."""
     return any(is_loopback(urlsplit(url).hostname or "") for url in urls)
 
 
 def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
-    """The given URLs and those of the members with events. Loopback is used only if there is nothing else."""
+    """Return the `given` URLs plus the URLs of all members except witnesses.
+
+    Loopback URLs are dropped unless there are no others.
+    """
     members = [member["url"] for member in view["members"] if member["role"] != "witness"]
     usable = [url for url in members if is_node_url(url) and (all_tls([url]) or not all_tls(given))]
     urls = tuple(dict.fromkeys(url.rstrip("/") for url in (*given, *usable)))
@@ -51,7 +57,7 @@ def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
 
 
 def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | None) -> Settings:
-    """The settings with these URLs, and the certificate that they need. Raises Failure."""
+    """Return `settings` updated with `urls` and, for HTTPS, with the CA certificate. Raises Failure."""
     for url in urls:
         if not is_node_url(url) or not url.isascii() or urlsplit(url).path or "[" in url:
             raise Failure(
@@ -66,7 +72,7 @@ def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | No
             )
     discovery = settings.discovery
     if has_loopback(urls):
-        discovery = False  # a trial on this machine sends no probes into the network
+        discovery = False  # a local test must not send discovery probes to the network
     elif has_loopback(settings.urls):
         discovery = None
     return replace(settings, urls=urls, ca=ca, discovery=discovery)

@@ -1,4 +1,4 @@
-"""Puts the client, the settings and an application on a device. It never touches the log."""
+"""Installs shoal's client, its settings and an application on a device, leaving the event log untouched."""
 
 from __future__ import annotations
 
@@ -38,19 +38,22 @@ except (Exception, SystemExit) as error:  # only Ctrl-C may leave a board at the
 
 
 class Program(NamedTuple):
-    """The files of the client and those of the application, by name."""
+    """The files of the client library and of the application, each as a map from file name to contents."""
 
     library: dict[str, bytes]
     application: dict[str, bytes]
 
 
 def compiler_bytecode_version() -> int:
-    """The version of the .mpy files that this machine makes, which is their second byte."""
+    """Return the bytecode version of the local mpy-cross, read from the second byte of a compiled file."""
     return compile_module(_PACKAGE / "__init__.py")[1]
 
 
 def library_files(*, compiled: bool) -> dict[str, bytes]:
-    """The files of the client, by name. Its bytecode has no file names and line numbers, to save space."""
+    """Map the name of each file of the client library to its contents.
+
+    Compiled files omit source file names and line numbers, to save space.
+    """
     sources = sorted(_PACKAGE.glob("*.py"))
     if compiled:
         return {f"{path.stem}.mpy": compile_module(path, "-O3", "-s", "") for path in sources}
@@ -63,7 +66,7 @@ def read_program(app_dir: Path, *, compiled: bool) -> Program:
 
 
 def initial_files(settings: Settings, program: Program) -> dict[str, bytes]:
-    """All files of a new device, by path."""
+    """Map the path of each file that a new device needs to its contents."""
     return {
         SETTINGS_FILE: settings.for_device(None),
         "main.py": MAIN,
@@ -75,14 +78,17 @@ def initial_files(settings: Settings, program: Program) -> dict[str, bytes]:
 def deploy_to(
     files: DeviceFiles, settings: Settings, program: Program, step: Callable[[str], None], *, rename: bool
 ) -> str:
-    """Fill the idle slot, then switch to it, and return its name. Raises Failure, OSError."""
+    """Install the application in the idle slot, activate that slot, and return its name.
+
+    Raises Failure, OSError.
+    """
     present = _identity(files)
     if present and present.name != settings.name and not rename:
         raise Failure(f"this device is {present.name}: add --rename to make it {settings.name}", CONFLICT)
     active, version = _confirmed(files)
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
-    _activate(files, active, version)  # ends a trial, which runs from the idle slot
+    _activate(files, active, version)  # cancel any trial update, which runs from the idle slot
     _fill(files, idle, program.application, step)
     _fill(files, _LIBRARY, program.library, step)
     if (main := files.read("main.py")) and main != MAIN:
@@ -101,14 +107,14 @@ def _identity(files: DeviceFiles) -> Identity | None:
     try:
         return msgspec.json.decode(files.read(SETTINGS_FILE) or b"null", type=Identity | None)
     except (msgspec.DecodeError, UnicodeError):
-        return None  # writing the file again is the repair
+        return None  # the file is damaged; deploying rewrites it
 
 
 def _confirmed(files: DeviceFiles) -> tuple[str, int]:
     try:
         state = slots.decode(files.read(slots.STATE_FILE) or "")
     except (ValueError, TypeError):
-        state = slots.decode()  # the device, too, starts from this state if the file is damaged
+        state = slots.decode()  # the device uses the same default if its state file is damaged
     return state["slot"], state["version"]
 
 
@@ -119,5 +125,5 @@ def _fill(
         step(f"copying {directory}/{name} ({number} of {len(wanted)})")
         files.write(f"{directory}/{name}", content)
     for name in files.names(directory):
-        if name not in wanted:  # MicroPython would prefer an old .py file to the new .mpy file
+        if name not in wanted:  # MicroPython would import a leftover .py file instead of the new .mpy
             files.remove(f"{directory}/{name}")

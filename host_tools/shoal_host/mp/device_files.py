@@ -1,4 +1,4 @@
-"""The files of a device, and their implementation as a local folder for MicroPython's unix port."""
+"""The interface to a device's files, and an implementation on a local folder for MicroPython's unix port."""
 
 from __future__ import annotations
 
@@ -9,23 +9,26 @@ from shoal.system.durable import write_durably
 
 
 class DeviceFiles(Protocol):
-    """Paths are relative to the directory with main.py. Every method may raise Failure or OSError."""
+    """Access to the files of a device.
+
+    Paths are relative to the directory that contains main.py. Every method may raise Failure or OSError.
+    """
 
     def names(self, directory: str) -> list[str]:
-        """The files in a directory, without subdirectories. A missing directory has none."""
+        """Return the names of the files in `directory`, excluding subdirectories, or [] if it does not exist."""
 
     def read(self, path: str) -> bytes | None:
-        """The content of a file, or None if it is missing."""
+        """Return the contents of a file, or None if it is missing."""
 
     def write(self, path: str, content: bytes) -> None:
-        """Create or replace a file in one step, and create its directories."""
+        """Create or replace a file atomically, creating its parent directories if needed."""
 
     def remove(self, path: str) -> None:
         """Remove a file if it exists."""
 
 
 class Folder:
-    """The files of a device in a directory of this machine."""
+    """A `DeviceFiles` implementation that is backed by a local directory."""
 
     def __init__(self, root: Path) -> None:
         self._root = root

@@ -17,7 +17,7 @@ _PARTITION_MAGIC: Final = b"\xaa\x50"
 
 
 class Chip(NamedTuple):
-    """A chip as esptool names it, and the place in the flash from which it boots."""
+    """A chip's name in esptool, and the flash offset from which the chip boots."""
 
     name: str
     offset: int
@@ -33,11 +33,11 @@ CHIPS: Final = {
     18: Chip("esp32p4", 0x2000),
     23: Chip("esp32c5", 0x2000),
 }
-"""The chips by the id in a firmware's header."""
+"""Maps the chip id in a firmware's header to the chip."""
 
 
 def chip_of(firmware: bytes) -> Chip:
-    """The chip that a firmware was built for. Raises Failure if the chip could not boot from it."""
+    """Return the chip that `firmware` was built for. Raises Failure if the chip is unknown or could not boot it."""
     chip = CHIPS.get(int.from_bytes(firmware[12:14], "little"))
     if chip is None:
         known = ", ".join(chip.name for chip in CHIPS.values())
@@ -48,7 +48,10 @@ def chip_of(firmware: bytes) -> Chip:
 
 
 def esptool_arguments(file: Path, chip: Chip, port: Path, *, erase: bool) -> list[str]:
-    """The arguments name the chip, so that esptool refuses any other. esptool verifies what it has written."""
+    """Return the esptool arguments that write `file` to the chip on `port`.
+
+    The arguments name the chip, so esptool refuses a different model. esptool verifies what it has written.
+    """
     connection = ["--chip", chip.name, "--port", str(port), "--baud", "460800"]
     return [
         *connection,

@@ -11,12 +11,12 @@ from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
 BLOCK_BYTES: Final = 4096
 MAX_FLASH_BYTES: Final = 32 << 20
-_DISK_VERSION: Final = 0x20000  # 2.0, which older releases of MicroPython mount too
+_DISK_VERSION: Final = 0x20000  # littlefs format 2.0, which older MicroPython releases can also mount
 _RP2_FLASH_ADDRESS: Final = 0x10000000
 
 
 class Geometry(NamedTuple):
-    """Where the standard firmware of a board has its file system: from `offset` to the end of the flash."""
+    """The flash layout of a board with standard firmware. The file system extends from `offset` to the end."""
 
     flash_bytes: int
     offset: int
@@ -34,7 +34,7 @@ BOARDS: Final = {
 
 
 def build_image(files: Mapping[str, bytes], geometry: Geometry) -> bytes:
-    """A file system with these files. Raises Failure if they do not fit."""
+    """Return a littlefs image that contains `files`. Raises Failure if they do not fit."""
     from littlefs import LittleFS, LittleFSError
 
     size = geometry.flash_bytes - geometry.offset
@@ -44,7 +44,7 @@ def build_image(files: Mapping[str, bytes], geometry: Geometry) -> bytes:
             block_count=size // BLOCK_BYTES,
             read_size=32,
             prog_size=geometry.program_bytes,
-            cache_size=4 * geometry.program_bytes,  # as in MicroPython; it limits the size of inline files
+            cache_size=4 * geometry.program_bytes,  # matches MicroPython; limits the size of inline files
             disk_version=_DISK_VERSION,
         )
         for path, content in files.items():
@@ -60,14 +60,17 @@ def build_image(files: Mapping[str, bytes], geometry: Geometry) -> bytes:
 
 
 def as_uf2(image: bytes, geometry: Geometry) -> bytes:
-    """The image as a file for the drive of a Pico. Raises Failure for other boards."""
+    """Return `image` in the UF2 format for a Pico's USB drive. Raises Failure for other boards."""
     if geometry.uf2_family is None:
         raise Failure("this board takes no UF2 files: let the name of the image end in .bin", USAGE)
     return uf2.encode(image, _RP2_FLASH_ADDRESS + geometry.offset, geometry.uf2_family)
 
 
 def read_directory(image: Path, directory: str) -> dict[str, bytes]:
-    """The files of a directory in an image of a file system or of a whole flash. Raises Failure."""
+    """Map the name of each file in `directory` to its contents. Raises Failure.
+
+    `image` is a dump of either the file system or the whole flash.
+    """
     from littlefs import LittleFS, LittleFSError, UserContext
 
     files = {}
@@ -90,7 +93,7 @@ def read_directory(image: Path, directory: str) -> dict[str, bytes]:
 
 
 def _file_system(image: Path) -> bytes:
-    """The content from the first superblock on."""
+    """Return the contents of `image`, starting at the first littlefs superblock."""
     with image.open("rb") as file:
         content = file.read(MAX_FLASH_BYTES)
     for offset in range(0, len(content), BLOCK_BYTES):

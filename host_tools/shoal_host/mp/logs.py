@@ -24,7 +24,10 @@ _DIRECTORY: Final = "log"
 
 
 class LoggedEvent(msgspec.Struct, frozen=True):
-    """A record. If `time_quality` is `unknown`, `time_ms` counts from a start of the device, not from 1970."""
+    """An event from a device's log.
+
+    If `time_quality` is `unknown`, `time_ms` counts from a boot of the device instead of from 1970.
+    """
 
     seq: int
     time_ms: int
@@ -35,7 +38,7 @@ class LoggedEvent(msgspec.Struct, frozen=True):
 
 
 class BadRecord(msgspec.Struct, frozen=True):
-    """A record that is not a valid event, or the first of several that are missing."""
+    """A log record that is not a valid event, or a gap of missing records that starts at `seq`."""
 
     seq: int
     error: str
@@ -43,7 +46,7 @@ class BadRecord(msgspec.Struct, frozen=True):
 
 
 def read_log(source: Path, step: Callable[[str], None]) -> list[LoggedEvent | BadRecord]:
-    """The records on a serial port, in a folder or in an image. Raises Failure, OSError."""
+    """Return the log records from `source`: a serial port, a folder or a flash image. Raises Failure, OSError."""
     if source.is_dir():
         contents = _copy(Folder(source), step)
     elif source.is_file():
@@ -60,7 +63,7 @@ def read_log(source: Path, step: Callable[[str], None]) -> list[LoggedEvent | Ba
 
 
 def records(directory: str) -> Iterator[tuple[int, bytes]]:
-    """Yield (number, payload) for every intact record, without changing anything."""
+    """Yield (sequence number, payload) for every intact record in `directory`, without modifying the log."""
     log = Log(directory)
     for segment in log.read(0):
         for seq, _, _, start, end in segment:
@@ -71,14 +74,14 @@ def _copy(files: DeviceFiles, step: Callable[[str], None]) -> dict[str, bytes]:
     names, contents = files.names(_DIRECTORY), {}
     for number, name in enumerate(names, 1):
         step(f"reading file {number} of {len(names)}")
-        if (content := files.read(f"{_DIRECTORY}/{name}")) is not None:  # a running client removes files
+        if (content := files.read(f"{_DIRECTORY}/{name}")) is not None:  # the client may have deleted it
             contents[name] = content
     return contents
 
 
 def _events(contents: Mapping[str, bytes]) -> Iterator[LoggedEvent | BadRecord]:
     with TemporaryDirectory() as scratch:
-        for name in filter(ota.is_file_name, contents):  # a device must not choose paths on this machine
+        for name in filter(ota.is_file_name, contents):  # names from a device are untrusted paths
             Path(scratch, name).write_bytes(contents[name])
         expected = None
         for seq, payload in records(scratch):

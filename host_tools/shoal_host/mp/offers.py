@@ -27,7 +27,10 @@ class Offer(msgspec.Struct, frozen=True):
 def publish_release(
     cluster: Target, directory: Path, files: Mapping[str, bytes], target: str, version: int | None
 ) -> Offer:
-    """Sign `files` with the key in `directory` and upload them, by default as the next version. Raises ShoalError."""
+    """Sign `files` with the key in `directory`, and upload them as a release. Raises ShoalError.
+
+    If `version` is None, the next unused version is chosen.
+    """
     devices = [device for device in registered_devices(cluster) if device.target == target]
     if devices and not (directory / KEY_FILE).exists():
         raise Failure(
@@ -44,15 +47,15 @@ def publish_release(
 
     if version:
         return upload(version)
-    running = [device.version or 0 for device in devices]  # after a restore they are ahead of the cluster
+    running = [device.version or 0 for device in devices]  # may be ahead of a cluster restored from backup
     try:
         return upload(max([_offered_version(cluster, target), *running]) + 1)
-    except AlreadyExists as error:  # only the refusal names a version that was withdrawn
+    except AlreadyExists as error:  # a withdrawn release had this version or a higher one
         return upload(error.facts["version"] + 1)
 
 
 def withdraw_release(cluster: Target, target: str) -> int:
-    """End the offer, and return its version. Raises ShoalError."""
+    """Stop offering the current release to `target`, and return the release's version. Raises ShoalError."""
     version = _offered_version(cluster, target)
     if not version:
         raise NotFound(f"no release is offered to the target {target}: check --target")

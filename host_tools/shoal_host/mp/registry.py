@@ -1,4 +1,7 @@
-"""Keeps the cluster's registry of devices and the files on this machine in sync. All functions raise ShoalError."""
+"""Keeps the cluster's device registry in sync with the local settings files.
+
+All functions may raise ShoalError.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from shoal_host.terminal.output import note
 
 
 def registered_devices(target: Target) -> list[RegisteredDevice]:
-    """The registered devices, as the responding node reports them."""
+    """Return the registered devices, as reported by the node that responds."""
     try:
         found = msgspec.json.decode(_request(target, "GET", ""), type=RegisteredDevices)
     except (NotFound, msgspec.DecodeError) as error:
@@ -32,10 +35,11 @@ def registered_devices(target: Target) -> list[RegisteredDevice]:
 
 
 def present_or_new_settings(target: Target, directory: Path, name: str) -> Settings:
-    """The saved settings of a device, or unsaved ones with a new key."""
+    """Return the device's saved settings. If there are none, return new, unsaved settings with a fresh key."""
     if settings_path(directory, name).exists():
         return load_settings(directory, name)
-    # A restored cluster would accept a new key, and that would lock out the device that has the old one.
+    # Do not generate a key for a device that is already registered. A cluster restored from a backup would accept the
+    # new key, which would lock out the device that still uses the old key.
     if any(device.name == name for device in registered_devices(target)):
         raise _other_key(directory, name)
     ota_key = release_key(directory).public_key().public_bytes_raw().hex()
@@ -43,13 +47,13 @@ def present_or_new_settings(target: Target, directory: Path, name: str) -> Setti
 
 
 def register(target: Target, directory: Path, settings: Settings) -> None:
-    """Give the cluster a device's key, and save the settings. It is safe to repeat."""
+    """Register a device's key with the cluster, and save the settings. This is idempotent."""
     path, host = settings_path(directory, settings.name), settings.host
     body = {"key": settings.key, "target": settings.target, "streams": host.streams}
     if host.salt and host.former_keys:  # the device may not have finished its last rotation
         body |= {"key": host.former_keys[-1], "salt": host.salt}
     if is_new := not path.exists():
-        save_settings(directory, settings)  # the key must survive a lost response
+        save_settings(directory, settings)  # save first, so the key is kept if the response is lost
     try:
         _request(target, "PUT", f"/{settings.name}", msgspec.json.encode(body))
     except AlreadyExists as error:
@@ -62,19 +66,19 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
 
 
 def rotate_key(target: Target, directory: Path, name: str) -> None:
-    """Begin a rotation, and save the key that the device will derive."""
+    """Start a key rotation on the cluster, and save the new key that the device will derive."""
     settings = load_settings(directory, name)
     rotation = msgspec.json.decode(_request(target, "POST", f"/{name}/rotate"), type=KeyRotation)
     save_settings(directory, settings.rotated(rotation.key, rotation.salt))
 
 
 def revoke_key(target: Target, directory: Path, name: str) -> None:
-    """Remove a device from the registry and from this machine."""
-    _request(target, "GET", f"/{name}")  # a wrong name, address or token changes nothing
+    """Remove a device from the cluster's registry, and retire its local settings file."""
+    _request(target, "GET", f"/{name}")  # fail early on a wrong name, address or token
     try:
         _request(target, "DELETE", f"/{name}")
     finally:
-        retire_settings(directory, name)  # even a lost response must leave no key to be registered again
+        retire_settings(directory, name)  # even if the response is lost, never register this key again
 
 
 def _request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:

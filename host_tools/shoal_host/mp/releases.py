@@ -24,7 +24,7 @@ _MAX_FILES_BYTES: Final = 256 * 1024
 
 
 def release_key(directory: Path) -> Ed25519PrivateKey:
-    """The key that signs releases, which is created at first use. Raises Failure if its file is damaged."""
+    """Return the key that signs releases, creating it on first use. Raises Failure if the key file is damaged."""
     path = directory / KEY_FILE
     with locked(directory):
         if not path.exists():
@@ -43,9 +43,9 @@ def release_key(directory: Path) -> Ed25519PrivateKey:
 
 
 def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
-    """The files of an application by their names on the device, without hidden ones. Raises Failure.
+    """Map the on-device name of each application file to its contents, skipping hidden files.
 
-    The syntax of Python files is checked even if they are not `compiled`.
+    The syntax of Python files is checked even if `compiled` is false. Raises Failure.
     """
     if not (directory / "app.py").is_file():
         raise Failure(f"{directory} needs a file app.py with `async def main(device)`", USAGE)
@@ -81,7 +81,7 @@ def _source(path: Path) -> bytes:
 
 
 def compile_module(path: Path, *options: str) -> bytes:
-    """The .mpy form of a Python file. Raises Failure, which names the line of a mistake."""
+    """Compile a Python file to .mpy bytecode. Raises Failure, whose message gives the line of the error."""
     import mpy_cross
 
     with TemporaryDirectory() as scratch:
@@ -98,7 +98,7 @@ def compile_module(path: Path, *options: str) -> bytes:
 def signed_release(
     files: Mapping[str, bytes], target: str, version: int, key: Ed25519PrivateKey
 ) -> dict[str, Any]:
-    """The document that publishes a release on a node. Raises Failure if the application is too large."""
+    """Return the signed request body that publishes a release. Raises Failure if the application is too large."""
     if (size := sum(map(len, files.values()))) > _MAX_FILES_BYTES:
         raise Failure(
             f"the files have {size:,} bytes, and a release holds {_MAX_FILES_BYTES:,}: remove some", USAGE
@@ -123,7 +123,7 @@ def signed_release(
 
 
 def _bytecode_version(files: Mapping[str, bytes]) -> int:
-    """The version in the headers of the .mpy files, or 0 if there are none."""
+    """Return the bytecode version in the headers of the .mpy files, or 0 if there are no such files."""
     versions = {int.from_bytes(data[1:2]) for name, data in files.items() if name.endswith(".mpy")}
     if len(versions) > 1:
         raise Failure(

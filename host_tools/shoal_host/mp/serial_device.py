@@ -1,4 +1,7 @@
-"""The files of a device on a serial port. The line has no checksums, so every file is compared by its hash."""
+"""Accesses a device's files over a serial port.
+
+A serial line has no checksums, so every transferred file is verified by its hash.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +30,14 @@ T = TypeVar("T")
 
 
 def serial_ports() -> list[dict[str, str]]:
-    """The USB serial ports of this machine. None of them is opened."""
+    """List the USB serial ports of this machine, without opening them."""
     from serial.tools.list_ports import comports
 
     return [{"port": port.device, "description": port.description} for port in sorted(comports()) if port.vid]
 
 
 def check_port(port: Path) -> None:
-    """Raises Failure if the path is not a serial port that this user may open."""
+    """Raise Failure unless `port` is a serial port that this user may open."""
     if not port.is_char_device():
         raise Failure(f"{port} is not a serial port: `shoal mp list` shows the connected ones", USAGE)
     if not os.access(port, os.R_OK | os.W_OK):
@@ -57,20 +60,20 @@ def serial_device(port: Path) -> Iterator[SerialDevice]:
         try:
             yield SerialDevice(transport)
         finally:
-            with suppress(OSError):  # a device that was unplugged restarts when it gets power again
+            with suppress(OSError):  # if the device was unplugged, it restarts at the next power-on anyway
                 transport.exit_raw_repl()
                 transport.serial.write(_SOFT_RESET)
 
 
 class SerialDevice:
-    """`DeviceFiles` through MicroPython's raw REPL. `retries` counts the operations that had to be repeated."""
+    """Implements `DeviceFiles` over MicroPython's raw REPL. `retries` counts the failed attempts."""
 
     def __init__(self, transport: SerialTransport) -> None:
         self._transport = transport
         self.retries = 0
 
     def bytecode_version(self) -> int:
-        """The version of the .mpy files that the device loads, or 0 if it loads none."""
+        """Return the .mpy version that the device can load, or 0 if it cannot load .mpy files."""
         expression = "getattr(__import__('sys').implementation, '_mpy', 0) & 255"
         return self._retrying("ask for the version", lambda: int(self._transport.eval(expression)))
 
@@ -101,7 +104,7 @@ class SerialDevice:
             self._transport.fs_writefile(_PARTIAL, content)
             self._verify(_PARTIAL, content)
             self._transport.exec(f"import os\nos.rename({_PARTIAL!r}, {path!r})")
-            self._verify(path, content)  # the name, too, may have been damaged in transit
+            self._verify(path, content)  # the rename command may have been corrupted in transit
 
         self._retrying(f"write {path}", attempt)
 
@@ -124,11 +127,11 @@ class SerialDevice:
 
         for _ in range(TRIES):
             try:
-                with redirect_stdout(io.StringIO()):  # mpremote prints what it did not expect
+                with redirect_stdout(io.StringIO()):  # silence mpremote, which prints unexpected responses
                     if not self._transport.in_raw_repl:
                         self._transport.enter_raw_repl(soft_reset=False, timeout_overall=TIMEOUT_S)
                     return attempt()
-            # The last three are what mpremote raises when it parses a damaged response.
+            # mpremote raises ValueError, SyntaxError or struct.error when it parses a corrupted response.
             except (TransportError, OSError, ValueError, SyntaxError, struct.error) as error:
                 failure = self._explain(what, error)
             self._transport.in_raw_repl = False
@@ -149,7 +152,10 @@ class SerialDevice:
 
 
 def _twice(ask: Callable[[], T]) -> T:
-    """Run a query twice, because its result has no hash. A damaged name would otherwise look like a missing file."""
+    """Call `ask` twice, and return its result. Raises ValueError if the two results differ.
+
+    A query has no checksum, so a file name that was corrupted in transit would otherwise look like a missing file.
+    """
     result = ask()
     if ask() != result:
         raise ValueError("the device gave two different responses")

@@ -1,4 +1,4 @@
-"""The dev.json of each device, as this machine keeps it."""
+"""Reads and writes the local copy of each device's settings file, dev.json."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ Key = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}$")]
 
 
 class Wifi(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A network. An open one has an empty password."""
+    """The credentials of a Wi-Fi network. An open network has an empty password."""
 
     ssid: str
     password: str
 
 
 class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The arguments of `shoal_mp.log.Log`. They are checked here, because a device cannot start with wrong ones."""
+    """The arguments of `shoal_mp.log.Log`, validated here because invalid values keep a device from starting."""
 
     segment_bytes: Annotated[int, msgspec.Meta(gt=0, le=4096)] | msgspec.UnsetType = msgspec.UNSET
     segments: Annotated[int, msgspec.Meta(ge=2)] | msgspec.UnsetType = msgspec.UNSET
@@ -34,13 +34,13 @@ class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class HostNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """The settings that are needed to provision a device again. They are not copied to the device."""
+    """Settings that are kept only on this machine, for provisioning the device again."""
 
     streams: tuple[str, ...] = ()
     chosen_urls: tuple[str, ...] = ()
     former_keys: tuple[Key, ...] = ()
     salt: str | None = None
-    """The salt that led from the last of the former keys to the present key."""
+    """The salt with which the current key was derived from `former_keys[-1]`."""
 
 
 class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -49,7 +49,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     name: str
     key: Key
     key_id: str
-    """A random id that stays the same when the key is rotated, and changes when it is revoked and replaced."""
+    """A random id that survives key rotation. It changes only when the key is revoked and replaced."""
     urls: tuple[str, ...]
     target: str
     ota_keys: tuple[Key, ...]
@@ -67,13 +67,16 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
             raise ValueError("`discovery` is on unless it is false")
 
     def rotated(self, key: str, salt: str) -> Settings:
-        """The settings after the rotation from `key` that the cluster has begun."""
+        """Return the settings with a new key derived from `key` and `salt`, and with `key` as a former key."""
         new_key = rotated_key(bytes.fromhex(key), bytes.fromhex(salt)).hex()
         older = [each for each in (*self.host.former_keys, self.key) if each not in {key, new_key}]
         return replace(self, key=new_key, host=replace(self.host, former_keys=(*older, key), salt=salt))
 
     def for_device(self, present: Identity | None) -> bytes:
-        """The file for a device. The device keeps a key from a rotation that this machine does not know."""
+        """Return the dev.json to write to a device whose current identity is `present`.
+
+        If the device's key comes from a rotation that this machine has not recorded, that key is kept.
+        """
         key = self.key
         if present and present.key_id == self.key_id and present.key not in self.host.former_keys:
             key = present.key
@@ -91,12 +94,12 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 def settings_path(directory: Path, name: str) -> Path:
-    """Where the settings of a device are kept."""
+    """Return the path of a device's local settings file."""
     return directory / "devices" / name / SETTINGS_FILE
 
 
 def device_names(directory: Path) -> list[str]:
-    """The devices that have settings in `directory`."""
+    """Return the names of the devices that have settings in `directory`."""
     return sorted(path.parent.name for path in directory.glob(f"devices/*/{SETTINGS_FILE}"))
 
 
@@ -122,7 +125,7 @@ def load_settings(directory: Path, name: str) -> Settings:
 
 
 def save_settings(directory: Path, settings: Settings) -> None:
-    """Write the file durably, for its owner only and hidden from git."""
+    """Write a device's settings file durably. The file is readable only by its owner, and ignored by git."""
     write_durably(directory / "devices" / ".gitignore", b"*\n", mode=0o644)
     write_durably(
         settings_path(directory, settings.name), msgspec.json.format(msgspec.json.encode(settings)) + b"\n"
@@ -130,7 +133,7 @@ def save_settings(directory: Path, settings: Settings) -> None:
 
 
 def retire_settings(directory: Path, name: str) -> None:
-    """Rename a device's file, if there is one, so that its key is never registered again."""
+    """Rename a device's settings file, if it exists, so that the revoked key is never registered again."""
     path = settings_path(directory, name)
     if path.exists():
         move_durably(path, path.with_name("revoked.json"))

@@ -15,16 +15,19 @@ RP2040: Final = 0xE48BFF56
 RP2350_ABSOLUTE: Final = 0xE48BFF57
 
 _BLOCK: Final = struct.Struct("<8s6I476sI")
-"""Magic, flags, address, length of the data, number, number of blocks, family of chips, data, magic."""
+"""A UF2 block: start magic, flags, address, data length, block number, block count, chip family, data, end magic."""
 _END_MAGIC: Final = 0x0AB16F30
 _HAS_FAMILY: Final = 0x2000
 _PAGE_BYTES: Final = 256
 _FAMILIES: Final = {"RPI-RP2": {RP2040}, "RP2350": set(range(RP2350_ABSOLUTE, 0xE48BFF5C))}
-"""The chip families by the id in a drive's INFO_UF2.TXT. A boot loader silently ignores other families."""
+"""Maps the Board-ID in a drive's INFO_UF2.TXT to the chip families that the board accepts.
+
+A boot loader silently ignores blocks for other families.
+"""
 
 
 def encode(content: bytes, address: int, family: int) -> bytes:
-    """A UF2 file that puts `content` at `address`."""
+    """Return a UF2 file that writes `content` to the flash at `address`."""
     starts = range(0, len(content), _PAGE_BYTES)
     blocks = []
     for number, start in enumerate(starts):
@@ -34,7 +37,7 @@ def encode(content: bytes, address: int, family: int) -> bytes:
 
 
 def families(content: bytes) -> set[int]:
-    """The families of chips that a UF2 file is for. Raises Failure if it is damaged or cut off."""
+    """Return the chip families that a UF2 file targets. Raises Failure if the file is damaged or truncated."""
     damaged = Failure("the UF2 file is damaged or incomplete: download it again", USAGE)
     if len(content) % _BLOCK.size:
         raise damaged
@@ -50,7 +53,10 @@ def families(content: bytes) -> set[int]:
 
 
 def copy_to_drive(content: bytes, drive: Path) -> str:
-    """Check the file and the drive, and copy the file. Returns the board's id. Raises Failure, OSError."""
+    """Copy the UF2 file `content` to a board's USB drive, and return the drive's Board-ID.
+
+    The file and the drive are validated first. Raises Failure, OSError.
+    """
     found, board = families(content), _board_id(drive)
     if board in _FAMILIES and not found & _FAMILIES[board]:
         raise Failure(

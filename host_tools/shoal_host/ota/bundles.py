@@ -20,7 +20,7 @@ from shoal_host.terminal.progress import LongWork
 
 
 class BundleFile(NamedTuple):
-    """A bundle on this machine. Its signature is checked by the board."""
+    """A local bundle file. The signature is not checked here; the board checks it."""
 
     path: Path
     sha256: str
@@ -29,7 +29,7 @@ class BundleFile(NamedTuple):
 
 
 def open_bundle(path: Path) -> BundleFile:
-    """Read a bundle's manifest and compute its hash. Blocks. Raises Failure, OSError."""
+    """Read a bundle's manifest and hash the file, using blocking I/O. Raises Failure, OSError."""
     try:
         bundle = read_bundle(path)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""The goal of a rollout: new bundles, or a version that the boards still have."""
+"""The goal of a rollout: either installing new bundles, or going back to a version still on the boards."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 
 class Goal:
-    """The bundles or the version that the operator named.
+    """The bundles to install, or the version to go back to, as named by the operator.
 
-    Its string form is the same on every machine. All calls raise Failure.
+    `str(goal)` is the same on every machine. All methods may raise Failure.
     """
 
     def __init__(self, bundles: Sequence[BundleFile], back_to: str | None, *, force: bool) -> None:
@@ -33,7 +33,7 @@ class Goal:
         )
 
     def bundle_for(self, status: DeviceStatus) -> BundleFile:
-        """The bundle that this board gets."""
+        """Return the bundle to install on the board that reported `status`."""
         system = status.system
         bundle = self._bundles.get(system.release.compatible)
         if bundle is None:
@@ -44,7 +44,7 @@ class Goal:
         return bundle
 
     def firmware_for(self, status: DeviceStatus) -> Firmware:
-        """The firmware that this board should run after the rollout."""
+        """Return the firmware that the board should run after the rollout."""
         if not self.back_to:
             return self.bundle_for(status).firmware
         update = update_of(status)
@@ -56,10 +56,10 @@ class Goal:
         )
 
     def is_reached(self, status: DeviceStatus) -> bool:
-        """Whether the board runs the intended firmware."""
+        """Return whether the board is running the intended firmware."""
         return update_of(status).running == self.firmware_for(status)
 
     def is_installed(self, status: DeviceStatus) -> bool:
-        """Whether the intended firmware is in the board's other slot."""
+        """Return whether the intended firmware is in the board's inactive slot."""
         update = update_of(status)
         return (update.previous if self.back_to else update.pending) == self.firmware_for(status)

@@ -1,7 +1,7 @@
-"""The plan of a rollout, kept in the store. Each event has the whole plan, so only the last one counts.
+"""Stores the plan of a rollout in a stream. Each event contains the whole plan, so only the last is read.
 
-Any client that may append can write this stream. A plan is therefore only compared with what the operator has named: it
-supplies no bundle, no address and no option.
+Any client with permission to append can write to this stream, so a stored plan is untrusted. It is only compared with
+the goal that the operator named. Bundles, addresses and options are never taken from it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ _TRIES: Final = 5
 
 
 class Restart(msgspec.Struct, frozen=True):
-    """A restart that may have been requested, with the board's boot id and number of failures before it."""
+    """The intent to restart a board, recorded before the request is sent.
+
+    `boot_id` and `failures` are the board's boot id and its count of failed updates before the restart.
+    """
 
     board: str
     boot_id: str
@@ -28,7 +31,11 @@ class Restart(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """`goal` names the bundles, or the version to go back to. `runner` identifies the one command that may act."""
+    """The stored state of a rollout.
+
+    `goal` names the bundles, or the version to go back to. `runner` is the id of the only process that may execute
+    steps.
+    """
 
     goal: str
     state: Literal["running", "paused", "aborted", "failed", "finished"]
@@ -39,12 +46,12 @@ class Plan(msgspec.Struct, frozen=True):
 
     @property
     def is_open(self) -> bool:
-        """Whether it can be resumed."""
+        """Whether the rollout is running or paused, and can therefore be resumed."""
         return self.state in {"running", "paused"}
 
 
 async def read_plan(store: Store) -> tuple[Plan | None, int]:
-    """The latest plan, and the version of its stream. Raises ShoalError."""
+    """Return the latest plan (None if there is none) and the version of its stream. Raises ShoalError."""
     try:
         page = await store.streams.read_page(STREAM, count=1, direction="backward")
     except StreamNotFound:
@@ -58,22 +65,25 @@ async def read_plan(store: Store) -> tuple[Plan | None, int]:
 
 
 async def write_plan(store: Store, plan: Plan, version: int) -> int:
-    """Returns the new version. Raises WrongExpectedVersion if somebody else has written since `version`."""
+    """Append `plan` to its stream, and return the stream's new version.
+
+    Raises WrongExpectedVersion if the stream is no longer at `version`.
+    """
     data = msgspec.json.decode(msgspec.json.encode(plan))
     return await store.streams.append(STREAM, version, [NewEvent(f"rollout_{plan.state}", data)])
 
 
 def require_open(plan: Plan | None) -> Plan:
-    """Raises Failure unless a rollout is running or paused."""
+    """Return `plan`. Raises Failure unless its rollout is running or paused."""
     if plan is None or not plan.is_open:
         raise Failure("no rollout is running or paused: `shoal ota rollout` begins one", NOT_FOUND)
     return plan
 
 
 def claim(found: Plan | None, goal: str, runner: str, *, resume: bool) -> Plan:
-    """The plan with which `runner` begins or takes over.
+    """Return the plan that `runner` must store to begin a rollout or to take one over.
 
-    Raises Failure if that conflicts with the existing plan, `found`.
+    `found` is the currently stored plan. Raises Failure if the request conflicts with `found`.
     """
     if resume and (planned := require_open(found).goal) != goal:
         raise Failure(
@@ -87,7 +97,7 @@ def claim(found: Plan | None, goal: str, runner: str, *, resume: bool) -> Plan:
 
 
 async def interrupt(store: Store, state: Literal["paused", "aborted"]) -> Plan:
-    """Pause or abort the rollout, which stops the command that runs it. Raises ShoalError."""
+    """Mark the rollout as paused or aborted, which stops the process that is running it. Raises ShoalError."""
     for _ in range(_TRIES):
         found, version = await read_plan(store)
         plan = msgspec.structs.replace(require_open(found), state=state, runner="")

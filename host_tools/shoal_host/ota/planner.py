@@ -6,11 +6,14 @@ from collections.abc import Collection, Sequence
 from typing import Final, Literal, NamedTuple
 
 _ORDER: Final = ("learner", "follower", "witness", "leader")
-"""A witness stores no events, so it would be a poor first test of a new version."""
+"""The order in which members are updated, by role.
+
+Witnesses come late because they store no events, which makes them a poor first test of a new version.
+"""
 
 
 class Member(NamedTuple):
-    """A member of a cluster. `problem` says why the others cannot rely on it now, and is empty if they can."""
+    """A cluster member. `problem` says why the member is unhealthy, and is empty if it is healthy."""
 
     name: str
     role: str
@@ -18,19 +21,22 @@ class Member(NamedTuple):
 
 
 class Step(NamedTuple):
-    """What to do next, and to which board. For `hand-over`, that is the new leader."""
+    """The next action of a rollout, and the board that it applies to. For `hand-over`, `board` is the new leader."""
 
     action: Literal["wait", "install", "hand-over", "restart", "finish"]
     board: str = ""
 
 
 def problems(members: Sequence[Member]) -> str:
-    """What is wrong with the members; empty if nothing is."""
+    """Return a description of the members' problems, or "" if all members are healthy."""
     return "; ".join(f"{each.name} {each.problem}" for each in members if each.problem)
 
 
 def costs_quorum(members: Sequence[Member], name: str) -> bool:
-    """Whether the other members could not store events while this one restarts. False if there are no others."""
+    """Return whether restarting the member `name` would leave the cluster unable to commit events.
+
+    Return False for a cluster with a single member.
+    """
     voters = [each for each in members if each.role != "learner"]
     if len(members) == 1 or all(each.name != name for each in voters):
         return False
@@ -39,14 +45,17 @@ def costs_quorum(members: Sequence[Member], name: str) -> bool:
 
 
 def successor(members: Sequence[Member], name: str) -> str | None:
-    """The member that has to become the leader before this one restarts, if any."""
+    """Return a healthy follower to take over leadership before the member `name` restarts.
+
+    Return None if `name` is not the leader, or if there is no healthy follower.
+    """
     if not any(each.name == name and each.role == "leader" for each in members):
         return None
     return next((each.name for each in members if each.role == "follower" and not each.problem), None)
 
 
 def in_order(members: Sequence[Member], outdated: Collection[str]) -> list[str]:
-    """The outdated members in the order in which they are updated."""
+    """Return the names of the `outdated` members in the order in which to update them."""
     ordered = sorted(members, key=lambda each: (_ORDER.index(each.role), each.name))
     return [each.name for each in ordered if each.name in outdated]
 
@@ -54,7 +63,7 @@ def in_order(members: Sequence[Member], outdated: Collection[str]) -> list[str]:
 def next_step(
     members: Sequence[Member], outdated: Collection[str], installed: Collection[str], *, allow_outage: bool
 ) -> Step:
-    """The next step of a rollout. Boards in `installed` need only a restart.
+    """Return the next step of a rollout. Boards in `installed` need only a restart.
 
     Raises ValueError if restarting an outdated board would cost the cluster its quorum, unless `allow_outage` is set.
     """

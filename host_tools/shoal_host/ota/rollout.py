@@ -1,7 +1,8 @@
 """Executes the planner's steps on a cluster.
 
-The remaining work is always read from the boards. The plan decides who may act: each step is appended to it first, with
-the expected version, so a command that was paused or replaced begins no further step.
+The remaining work is always derived from the boards' current state. The stored plan acts as a lock: before each step,
+the process appends the plan to its stream with an expected version. If the rollout was paused or taken over, that
+append fails and the process begins no further step.
 """
 
 from __future__ import annotations
@@ -31,9 +32,9 @@ from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15
-"""A restart is requested this soon after it was appended to the plan, or not at all."""
+"""The deadline for sending a restart request after recording it in the plan. A later request is not sent."""
 TAKE_OVER_S: Final = 3 * REQUEST_S
-"""How long a command waits for a restart that its predecessor has appended, before it acts itself."""
+"""How long a process that takes over a rollout waits for a restart that the previous process recorded."""
 
 
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
@@ -41,7 +42,7 @@ async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bo
     async with open_cluster(target) as cluster:
         asked = await cluster.ask_all()
     views(asked)  # raises if no board responds
-    # The board that was named will restart too, so the others have to be known by then.
+    # Use the URLs of all members from here on, because the board that the user named will restart too.
     target = replace(target, urls=tuple(each.url for each in asked))
     store = shoal.connect(
         *target.urls,
@@ -88,7 +89,7 @@ class _Rollout:
     async def _is_replaced(self) -> bool:
         try:
             found, _ = await read_plan(self.store)
-        except Unavailable:  # no step can begin meanwhile, because it cannot be appended
+        except Unavailable:  # safe to continue: no step can begin until the plan can be written
             return False
         return found is None or found.runner != self.plan.runner
 
@@ -138,7 +139,7 @@ class _Rollout:
         raise Failure(f"the cluster does not become healthy ({why}): see `shoal doctor`", UNAVAILABLE)
 
     def _decide(self, found: Survey) -> tuple[Step, tuple[str, ...]]:
-        """The next step, and the boards that remain."""
+        """Return the next step, and the names of the boards that still need the update."""
         outdated = [name for name, status in found.devices.items() if not self.goal.is_reached(status)]
         installed = [name for name in outdated if self.goal.is_installed(found.devices[name])]
         try:
@@ -170,7 +171,7 @@ class _Rollout:
         return Board(found.devices[name], self.cluster.device(found.urls[name]))
 
     async def _restart(self, step: Step, board: Board) -> None:
-        begun_s = time.time()  # unlike the monotonic clock, this one advances while a laptop sleeps
+        begun_s = time.time()  # wall clock, because the monotonic clock stops while a laptop sleeps
         await self._record(
             restart=Restart(step.board, board.status.system.boot_id, failure_count(board.status))
         )

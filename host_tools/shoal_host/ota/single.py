@@ -19,9 +19,9 @@ from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 
 @dataclass(frozen=True, slots=True)
 class SingleUpdate:
-    """`target` names one board. If `target` is a repair port, `store_url` is the board's usual address.
+    """Updates or rolls back the single board that `target` names.
 
-    All calls raise ShoalError.
+    If `target` is the board's repair port, `store_url` is the board's usual address. All methods may raise ShoalError.
     """
 
     target: Target
@@ -29,7 +29,7 @@ class SingleUpdate:
     allow_outage: bool
 
     async def push(self, bundle: BundleFile, *, force: bool, reboot: bool) -> tuple[DeviceStatus, int]:
-        """Returns the state of the board afterwards, and how many bytes were sent."""
+        """Install `bundle` on the board. Return the board's final status and the number of bytes sent."""
         async with open_cluster(self.target) as cluster:
             board, store_url = await self._find(cluster)
             require_suitable(board.status, bundle, force=force)
@@ -44,7 +44,7 @@ class SingleUpdate:
             return board.status, sent_bytes
 
     async def rollback(self) -> DeviceStatus:
-        """Returns the state of the board when it has confirmed its previous version."""
+        """Roll the board back, and return its status once it has confirmed the previous version."""
         async with open_cluster(self.target) as cluster:
             board, store_url = await self._find(cluster)
             update = update_of(board.status)
@@ -75,9 +75,10 @@ class SingleUpdate:
 
 
 def usual_store_url(repair_url: str) -> str:
-    """The store's URL for a repair URL.
+    """Return the usual URL of the board whose repair port is at `repair_url`.
 
-    Raises Failure for a forwarded port, because the token must not be sent to a guessed address.
+    Raises Failure if the URL has a nonstandard port, as with port forwarding. The usual URL would then be a guess, and
+    the token must not be sent to a guessed address.
     """
     parts = urlsplit(repair_url)
     if parts.port != REPAIR_PORT:

@@ -16,7 +16,11 @@ _ELECTION_S: Final = 5
 
 
 class Survey(NamedTuple):
-    """A cluster's state. `urls` has the members that respond, and `devices` those that run the firmware image."""
+    """A snapshot of a cluster's state.
+
+    `urls` maps each responding member to its URL. `devices` maps each member that runs the firmware image to its
+    status.
+    """
 
     members: list[Member]
     urls: dict[str, str]
@@ -24,7 +28,7 @@ class Survey(NamedTuple):
 
 
 async def device_status(cluster: ClusterClient, url: str) -> DeviceStatus | ShoalError:
-    """The state of a board, or the error from querying it. Raises only if the token is refused."""
+    """Return a board's status, or the error from querying it. Only Unauthorized and Forbidden are raised."""
     try:
         return await cluster.device(url).status()
     except (Unauthorized, Forbidden):
@@ -34,7 +38,7 @@ async def device_status(cluster: ClusterClient, url: str) -> DeviceStatus | Shoa
 
 
 async def survey(cluster: ClusterClient) -> Survey:
-    """The current state of the members. Raises Unavailable if no leader responds."""
+    """Query the current state of all members. Raises Unavailable if no leader responds."""
     asked = await cluster.ask_all()
     own = {view["node_id"]: view for view in views(asked)}
     if len({view["cluster_id"] for view in own.values()}) > 1:
@@ -63,9 +67,11 @@ async def survey(cluster: ClusterClient) -> Survey:
 def problem_of(
     member: View, own: View | None, device: DeviceStatus | ShoalError | None, committed: int
 ) -> str:
-    """Why a member cannot be relied on, according to the leader, its own node and its agent; otherwise empty.
+    """Return the reason why a member is unhealthy, or "" if it is healthy.
 
-    Under load the lag is rarely 0, so a member counts as caught up when it reaches the earlier index `committed`.
+    `member` is the leader's view of the member, `own` is the member's own view, and `device` is its agent's status.
+    Under load the lag is rarely 0, so a member is considered caught up once it reaches `committed`, a commit index that
+    was read slightly earlier.
     """
     if own is None or not member["alive"]:
         return "does not respond"
@@ -81,13 +87,16 @@ def problem_of(
 
 
 async def transfer_leadership(cluster: ClusterClient, leader: str) -> None:
-    """Make this member the leader. Raises ShoalError."""
+    """Transfer leadership to the member named `leader`. Raises ShoalError."""
     Narrator(leader).report("taking over as the leader")
     await cluster.change("transfer-leader", {"node_id": leader}, lambda view: view["leader"] == leader)
 
 
 async def prepare_restart(cluster: ClusterClient) -> None:
-    """Return when the cluster can tolerate a restart of the board at its first URL. Raises Failure if it cannot."""
+    """Wait until the board at `cluster.urls[0]` can restart safely, moving leadership away if necessary.
+
+    Raises Failure if the cluster might lose its quorum.
+    """
     why = "it is still the leader"
     async for _ in polls(_ELECTION_S):
         try:

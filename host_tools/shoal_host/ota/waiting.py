@@ -14,12 +14,12 @@ from shoal_host.arguments.options import wants_json
 from shoal_host.terminal.exits import one_line
 
 OUTCOME_S: Final = TRIAL_S + 600
-"""Enough for a whole trial and two slow boots."""
+"""How long to wait for the outcome of an update: a whole trial period plus two slow boots."""
 POLL_S: Final = 0.5
 
 
 async def polls(limit_s: float) -> AsyncIterator[None]:
-    """Yield at once and then regularly, for the last time after `limit_s`."""
+    """Yield immediately, and then every `POLL_S` seconds until `limit_s` seconds have passed."""
     deadline_s = time.monotonic() + limit_s
     yield
     while time.monotonic() < deadline_s:
@@ -28,20 +28,23 @@ async def polls(limit_s: float) -> AsyncIterator[None]:
 
 
 def print_progress(line: str) -> None:
-    """Print a line, which may come from a board, on stderr. With --json, stderr is reserved for JSON errors."""
+    """Print `line` on stderr, escaped because it may come from a board.
+
+    With --json, nothing is printed, because stderr is reserved for JSON errors.
+    """
     if not wants_json(click.get_current_context()):
         click.echo(one_line(line), err=True)
 
 
 class Narrator:
-    """Prints progress on stderr, without repeating a line."""
+    """Prints progress messages on stderr, suppressing consecutive duplicates."""
 
     def __init__(self, subject: str) -> None:
         self._subject = subject
         self.last = ""
 
     def report(self, text: str) -> None:
-        """Print `text`, which may come from a board."""
+        """Print `text`, escaped for the terminal, unless it equals the previous message."""
         if text != self.last:
             print_progress(f"{self._subject}: {text}")
         self.last = text

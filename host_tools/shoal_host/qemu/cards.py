@@ -24,14 +24,17 @@ _CLUSTER: Final = "emulated"
 
 
 def copy_to_card(image: Path, card: Path) -> None:
-    """Make a card that is larger than the image, as a real one is. It takes only the space that is used."""
+    """Copy `image` to the sparse file `card`, and extend the file to the size of a real SD card."""
     card.touch(0o600)
     run("cp", "--sparse=always", "--", image, card)
     os.truncate(card, CARD_BYTES)
 
 
 def make_cards(image: Path, cards: list[Path]) -> None:
-    """Make the cards, which form a cluster if there are several. The file with their admin token is written last."""
+    """Create a provisioned card file for each path in `cards`. Several cards form a cluster.
+
+    The file with the admin token is written last.
+    """
     boards = [
         BoardTable(
             card.stem, f"10.1.0.{number}/24", "eth1", shoald={"advertise_peer": f"10.1.0.{number}:4590"}
@@ -41,7 +44,8 @@ def make_cards(image: Path, cards: list[Path]) -> None:
     if len(cards) == 1:
         boards = [BoardTable(cards[0].stem, shoald={"mode": "single"})]
     with TemporaryDirectory() as keys_dir:
-        # Several emulated boards that each replicate a reading a second leave a small machine no time for requests.
+        # In a cluster, take readings only once a minute. Replicating one reading per second from each emulated board
+        # would leave a small host no CPU time for requests.
         settings = SettingsFile(_CLUSTER, https=False, reading_interval_s=1 if len(cards) == 1 else 60)
         provisioner = Provisioner(settings, Path(), Path(keys_dir))
         for card, records in zip(cards, provisioner.new_cards(boards), strict=True):
@@ -52,7 +56,7 @@ def make_cards(image: Path, cards: list[Path]) -> None:
 
 
 def advertise(card: Path, port: int) -> None:
-    """Make a board advertise the port that is forwarded to it from outside the emulator. Raises Failure."""
+    """Configure a cluster member's card to advertise the forwarded host port `port`. Raises Failure."""
     try:
         settings = read_record(CardFile(card), card_layout().blocks["provisioning"], Provisioning)
     except ValueError as error:

@@ -1,4 +1,4 @@
-"""One emulated board. It runs without KVM, and cannot reach any network but that of the other emulated boards."""
+"""Runs one emulated board, without KVM. The board's network reaches only the other emulated boards."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ _QEMU: Final = "qemu-system-aarch64"
 
 
 def bootloader_file(card: Path, name: str) -> str:
-    """Copy a file from the card's first partition to the card's directory, and return its name there."""
+    """Extract the file `name` from the card's boot loader partition, and return the name of the copy.
+
+    The copy is placed in the directory that contains `card`.
+    """
     partition = f"{card.name}@@{card_layout().partitions['bootloader'].offset}"
     copy = f"{card.stem}-{name}"
     run("mcopy", "-n", "-i", partition, f"::{name}", copy, cwd=card.parent, env={"MTOOLS_SKIP_CHECK": "1"})
@@ -29,7 +32,7 @@ def bootloader_file(card: Path, name: str) -> str:
 def virt_arguments(
     card: Path, number: int, ports: Mapping[int, int], lan_port: int | None = None
 ) -> list[str]:
-    """QEMU's arguments for board `number`, counted from 1.
+    """Return QEMU's arguments for the board with the one-based index `number`.
 
     `ports` maps ports of the board to ports on 127.0.0.1. Boards with the same `lan_port` are connected by a second
     interface, whose packets travel over this machine's loopback interface.
@@ -56,7 +59,10 @@ def virt_arguments(
 
 
 class Machine:
-    """A running emulator. Leaving its `with` block cuts the power. Its console is a file beside the card."""
+    """A running emulator, which is killed when its `with` block ends.
+
+    The board's console output is written to a log file next to `card`.
+    """
 
     def __init__(self, card: Path, arguments: list[str]) -> None:
         require(_QEMU)
@@ -79,7 +85,7 @@ class Machine:
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,
-                process_group=0,  # Ctrl-C is for the caller
+                process_group=0,  # keep Ctrl-C from reaching QEMU; the caller handles it
             )
 
     def __enter__(self) -> Self:
@@ -89,14 +95,14 @@ class Machine:
         self.cut_power()
 
     def cut_power(self) -> None:
-        """End the emulator without warning the board."""
+        """Kill the emulator, which simulates a power cut."""
         self._process.kill()
         self._process.wait()
 
     def new_messages(self) -> list[str]:
-        """The lines that shoal has printed on the console since the last call.
+        """Return the lines that shoal has printed on the console since the previous call.
 
-        Raises Failure if the emulator has ended.
+        Raises Failure if the emulator has exited.
         """
         if self._process.poll() is not None:
             last = self.console.read_text(errors="replace").strip().splitlines()[-2:]

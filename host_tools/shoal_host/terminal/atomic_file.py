@@ -1,4 +1,4 @@
-"""Writes a user's files atomically and durably, also on network shares and FAT."""
+"""Writes a user's files atomically and durably, even on network shares and FAT file systems."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
         with allowing_shares():
             sync_directory(path.parent)
     except BaseException as error:
-        # Remove the file even if it was renamed already, because it would block the next attempt.
-        with suppress(OSError):  # the first error says what is wrong with the disk
+        # Remove the file even if it was already renamed to `path`, because a retry refuses an existing file.
+        with suppress(OSError):  # do not mask the original error
             part.unlink()
         if isinstance(error, OSError):
             raise unwritable(path, error) from error
@@ -45,7 +45,7 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 
 
 def unwritable(path: Path, error: OSError) -> Failure:
-    """Returns an error that explains why a file cannot be written, and what to do."""
+    """Return a Failure that explains why `path` cannot be written, and what to do."""
     if error.errno in {errno.ENOSPC, errno.EDQUOT}:
         return Failure(f"the disk has no space for {path}: free some space, or write to another disk")
     return Failure(f"{path} cannot be written ({error.strerror}): write it to another disk")

@@ -15,13 +15,16 @@ _OPEN: Final = "import sys, webbrowser; sys.exit(not webbrowser.open(sys.argv[1]
 
 
 def open_in_browser(url: str) -> None:
-    """Open `url`, or report that there is no browser. This uses a thread, because some browsers block until closed."""
+    """Open `url` in a browser, or report that none could be started.
+
+    The work runs in a thread, because some browsers block until they are closed.
+    """
     threading.Thread(target=_open, args=(url,), name="browser", daemon=True).start()
 
 
 def _open(url: str) -> None:
-    # In its own session, the browser neither writes to the terminal nor gets its Ctrl-C. Without TERM, `webbrowser`
-    # does not choose a text browser.
+    # Start the browser in its own session, so that it neither writes to the terminal nor receives Ctrl-C. Unset TERM so
+    # that `webbrowser` does not choose a text browser.
     environ = {name: value for name, value in os.environ.items() if name not in {"TERM", "SHOAL_TOKEN"}}
     failed = subprocess.call(
         [sys.executable, "-I", "-c", _OPEN, url],

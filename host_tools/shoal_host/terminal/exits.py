@@ -67,7 +67,7 @@ _UNKNOWN: Final = "check whether it was applied before you retry"
 
 
 class Failure(errors.ShoalError):
-    """An error that a command raises itself, with its exit code."""
+    """An error raised by a command itself rather than by a node. It carries the command's exit code."""
 
     code = "failed"
     title = "The command failed"
@@ -78,7 +78,7 @@ class Failure(errors.ShoalError):
 
 
 class Interrupted(Failure):
-    """Ctrl-C interrupted work that is partly done. A note on the error says how much."""
+    """Ctrl-C interrupted work that is partly done. An exception note (`add_note`) says how much was done."""
 
     code = "interrupted"
     title = "Ended by Ctrl-C"
@@ -88,21 +88,21 @@ class Interrupted(Failure):
 
 
 def exit_code(error: errors.ShoalError) -> int:
-    """The exit code for `error`."""
+    """Return the exit code for `error`."""
     if isinstance(error, Failure):
         return error.exit_code
     return next((code for kind, code in _EXIT_CODES if isinstance(error, kind)), ERROR)
 
 
 def advice(error: errors.ShoalError) -> str:
-    """Returns the notes on `error` and a remedy, or "" if its message already has the remedy."""
+    """Return the exception notes of `error` and a suggested remedy, or "" if there is nothing to add."""
     notes: list[str] = getattr(error, "__notes__", [])
     if error.outcome == "unknown":
         ids = error.facts.get("event_ids", ())
         hint = f"{_UNKNOWN}, or send it with --event-id {ids[0]}" if len(ids) == 1 else _UNKNOWN
         return "; ".join(notes) or hint
     hint = next((text for kind, text in _ADVICE if isinstance(error, kind)), "")
-    if "certificate" in error.facts:  # the node was reached
+    if "certificate" in error.facts:  # the node was reached, so the usual advice would mislead
         hint = ""
     if isinstance(error, errors.NotFound) and "subscription" in error.facts:
         hint = "`shoal subscription list` lists the subscriptions"
@@ -127,7 +127,7 @@ def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
     else:
         shown = io.StringIO()
         error.show(shown)
-        click.echo(escape_lines(shown.getvalue()), nl=False, err=True)  # the message may quote a file
+        click.echo(escape_lines(shown.getvalue()), nl=False, err=True)  # may quote untrusted file contents
     return error.exit_code
 
 
@@ -145,9 +145,10 @@ def _print_document(code: str, detail: str, facts: Mapping[str, Any]) -> None:
 
 
 def json_document(value: Any) -> bytes:
-    """Returns a value as JSON on one line, with control characters escaped.
+    """Return `value` as JSON on one line, with control characters escaped.
 
-    A file name may not be valid UTF-8. In that case all non-ASCII characters are escaped, as by the `json` module.
+    If a string, such as a file name, is not valid UTF-8, all non-ASCII characters are escaped as the `json` module
+    does.
     """
     try:
         document = _encode(value)
@@ -157,10 +158,13 @@ def json_document(value: Any) -> bytes:
 
 
 def one_line(text: str) -> str:
-    """Returns `text` on one line, with control characters escaped."""
+    """Return `text` on one line, with control characters escaped."""
     return escape_controls(" ".join(text.splitlines()))
 
 
 def visible(name: str) -> str:
-    r"""Like `one_line`, but different names never look alike, because line breaks and `\\` are escaped too."""
+    """Return `name` with unprintable characters and backslashes escaped.
+
+    Unlike `one_line`, this function never maps two different names to the same text.
+    """
     return "".join(char if char.isprintable() and char != "\\" else repr(char)[1:-1] for char in name)

@@ -29,7 +29,7 @@ def print_json(value: Any) -> None:
 
 
 def appended_fields(result: Appended) -> dict[str, Any]:
-    """Returns the result of an append with the fields of the HTTP response."""
+    """Return the result of an append as a dict with the same fields as in the HTTP API."""
     return {
         "stream_id": result.stream_id,
         "first_version": result.first_version,
@@ -40,16 +40,16 @@ def appended_fields(result: Appended) -> dict[str, Any]:
 
 
 def brief_payload(raw: bytes, content_type: str | None) -> str:
-    """Returns a payload on one line, escaped for a terminal."""
+    """Return a payload on one line, escaped for a terminal."""
     if content_type not in {None, JSON, CBOR}:
         return f"<{len(raw)} bytes, {one_line(content_type or '')}>"
     text = raw if content_type != CBOR else json_document(printed_payload(raw, content_type)["data"])
-    # In JSON, a line end or a tab can only be white space between two tokens.
+    # Replacing line ends and tabs with spaces is safe, because JSON allows them only between tokens.
     return escape_controls(b" ".join(text.splitlines()).replace(b"\t", b" ").decode("utf-8", "replace"))
 
 
 def local_time(epoch_us: int) -> str:
-    """Returns the local date and time, to the millisecond."""
+    """Format `epoch_us` as a local date and time, to the millisecond."""
     return datetime.fromtimestamp(epoch_us / 1_000_000).astimezone().isoformat(" ", "milliseconds")[:23]
 
 
@@ -61,12 +61,12 @@ def print_event(event: Event) -> None:
 
 
 def print_verbatim(text: str) -> None:
-    """Print text without adding a line end. A file or pipe gets every character, and a terminal gets escapes."""
+    """Print `text` without adding a line end. Control characters are escaped only if stdout is a terminal."""
     click.echo(escape_lines(text.replace("\r\n", "\n")) if sys.stdout.isatty() else text.encode(), nl=False)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Print a table to a terminal, or tab-separated lines with a header to a file or pipe."""
+    """Print an aligned table if stdout is a terminal, and otherwise tab-separated lines with a header."""
     if not sys.stdout.isatty():
         for row in (columns, *rows):
             click.echo("\t".join(escape_controls(_shown(cell)) for cell in row))
@@ -90,7 +90,7 @@ def _shown(cell: object) -> str:
 
 
 def note_connection(lost: ShoalError | None) -> None:
-    """Report that the connection to the node was lost, or that it is back if `lost` is None."""
+    """Report that the connection to the node was lost with the error `lost`, or restored if `lost` is None."""
     if lost is None:
         note("shoal: reconnected to the node, nothing was missed")
     else:
@@ -104,13 +104,13 @@ def note(text: str) -> None:
 
 
 def print_status(text: str) -> None:
-    """Print a status line of a long-running command, which continues even if stdout is closed."""
+    """Print a status line to stdout. Errors are ignored, so a long-running command survives a closed stdout."""
     with suppress(OSError):
         click.echo(escape_lines(text))
 
 
 def own_name() -> str:
-    """Returns the command by which the user can run this program from the current directory."""
+    """Return the command by which the user can run this program from the current directory."""
     if shutil.which("shoal"):
         return "shoal"
     called = Path(sys.argv[0]).absolute()

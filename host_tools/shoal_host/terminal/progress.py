@@ -87,7 +87,11 @@ class LongWork:
 
 @contextmanager
 def steps(*, quiet: bool = False) -> Iterator[Callable[[str], None]]:
-    """Yield a function to call when a step begins. A terminal shows a spinner and the time; a log gets a line."""
+    """Yield a function that the caller invokes with a description at the start of each step.
+
+    On a terminal, the description is shown with a spinner and the elapsed time. Otherwise it is printed as a line,
+    unless `quiet` is true.
+    """
     from rich.console import Console
     from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 

@@ -8,10 +8,10 @@ import click
 
 
 def agreed(question: str) -> bool:
-    """Ask for confirmation. Input that ends without an answer means no."""
+    """Ask a yes/no question, and return the answer. The end of piped input counts as no."""
     try:
         return click.confirm(question, err=True)
     except click.Abort:
-        if sys.stdin.isatty():  # Ctrl-C
+        if sys.stdin.isatty():  # on a terminal, Abort means that the user pressed Ctrl-C
             raise
         return False

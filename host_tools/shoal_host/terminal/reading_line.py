@@ -13,7 +13,7 @@ _UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 
 
 def reading_line(event: Event) -> str:
-    """Returns the line for a `board_measured` event. Missing fields are left out."""
+    """Format a `board_measured` event as one line, omitting any missing fields."""
     data = event.data if isinstance(event.data, dict) else {}
     when = datetime.fromtimestamp(event.clock_us / 1_000_000).astimezone()
     parts = (
@@ -31,7 +31,7 @@ def reading_line(event: Event) -> str:
 
 
 def human_bytes(count: float) -> str:
-    """Formats `count` bytes in the largest unit that keeps a digit before the point."""
+    """Format `count` bytes in the largest unit for which the number is at least 1."""
     power = 0
     while count >= 1000 and power < len(_UNITS) - 1:
         count, power = count / 1000, power + 1
@@ -48,7 +48,7 @@ def _disk(disks: Any) -> str:
     if not isinstance(disks, dict) or not disks:
         return ""
     mount, space = max(disks.items(), key=lambda entry: float(entry[1]["used_percent"]))
-    return f"disk {mount} {ceil(space['used_percent'])} %"  # rounded up, as by df
+    return f"disk {mount} {ceil(space['used_percent'])} %"  # round up, as df does
 
 
 def _network(data: Mapping[str, Any]) -> str:

@@ -11,13 +11,16 @@ T = TypeVar("T")
 
 
 def ending_signals() -> list[signal.Signals]:
-    """The signals that should end this process, depending on how it was started."""
+    """Return the signals that should end this process. SIGHUP is left out if it is ignored, as under `nohup`."""
     ignores_hangup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
     return [signal.SIGINT, signal.SIGTERM, *([] if ignores_hangup else [signal.SIGHUP])]
 
 
 def run_until_signalled(work: Coroutine[Any, Any, T]) -> T:
-    """Like `asyncio.run`, but each ending signal cancels the work and lets it clean up. Raises KeyboardInterrupt."""
+    """Run `work` like `asyncio.run`, but cancel it when one of `ending_signals` arrives.
+
+    Raises KeyboardInterrupt once the cancelled work has cleaned up.
+    """
 
     async def cancelled_by_signals() -> T:
         working = asyncio.ensure_future(work)

@@ -1,4 +1,4 @@
-"""`shoal provision`: give a card the settings and keys of its board."""
+"""`shoal provision`: writes a board's settings and keys to its SD card."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def provision(
         settings = replace(settings, ssh_keys=(*settings.ssh_keys, str(ssh_key.absolute())))
     provisioner = Provisioner(settings, file.parent if file else Path(), ca_dir)
     disk = examine(card)
-    if disk is None:  # before opening changes the permissions of a file that is not an image
+    if disk is None:  # check a plain file first: opening it changes its permissions
         read_manifest(card_layout(), card)
     with open_target(card, disk) as target:
         read_manifest(card_layout(), card)
@@ -85,7 +85,7 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
     try:
         previous = read_record(card, block, Provisioning)
     except ValueError:
-        previous = None  # writing it again is the repair
+        previous = None  # the record is damaged; rewriting it repairs it
     if previous is not None:
         if node_id not in {None, previous.node_id}:
             raise Failure(
@@ -101,11 +101,12 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
 
 
 def _pending(card: Card) -> Credentials:
-    """The keys and tokens that the board has not imported yet."""
+    """Return the keys and tokens on `card` that the board has not imported yet."""
     try:
         pending = read_record(card, card_layout().blocks["credentials"], Credentials)
     except ValueError:
-        pending = None  # an interrupted write; a board that has booted has its keys on the data partition
+        # A write was interrupted; a board that has booted keeps its keys on the data partition.
+        pending = None
     if pending is None and not has_booted(card_layout(), card):
         raise Failure(
             "the keys on this card are damaged. It has no events yet: write it again with `shoal flash`",

@@ -1,4 +1,4 @@
-"""`shoal mp deploy` and `image`: put the client and an application on a microcontroller."""
+"""`shoal mp deploy` and `image`: install shoal's client and an application on a microcontroller."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def deploy(
     log and a rotated key stay as they are. Files are compiled if the MicroPython on --port can load them.
     """
     settings = load_settings(mp_dir, name)
-    program = read_program(app_dir, compiled=False)  # finds mistakes before the device is interrupted
+    program = read_program(app_dir, compiled=False)  # fail on errors before interrupting the device
     compiled, retries = False, 0
     with steps(quiet=as_json or port is None) as step:
         if port and not folder:
@@ -76,7 +76,7 @@ def deploy(
             _check_folder(folder, mp_dir)
             files = Folder(folder)
             slot = deploy_to(files, settings, program, step, rename=rename)
-            files.write(".gitignore", b"*\n")  # the folder contains the key
+            files.write(".gitignore", b"*\n")  # the folder contains the device's secret key
         else:
             raise click.UsageError("give either --port, which `shoal mp list` shows, or --folder")
     if as_json:

@@ -157,7 +157,7 @@ def _register_all(target: Target, mp_dir: Path, *, as_json: bool) -> None:
             step(f"registering {name}")
             try:
                 register(target, mp_dir, load_settings(mp_dir, name))
-            except (Failure, InvalidRequest) as error:  # one wrong file must not lock out the other devices
+            except (Failure, InvalidRequest) as error:  # one bad file must not block the other devices
                 errors[name] = str(error)
     if as_json:
         print_json({"devices": [{"name": name, "error": error} for name, error in errors.items()]})

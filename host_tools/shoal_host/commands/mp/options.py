@@ -1,4 +1,4 @@
-"""The options that the commands of `shoal mp` share, and their error for a missing optional package."""
+"""Options shared by the `shoal mp` commands, and the error for a missing optional package."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _EXTRAS: Final = {"esptool": "esp", "littlefs": "mp", "mpremote": "mp", "mpy_cro
 
 
 class ShortName(click.ParamType[str]):
-    """The name of a device or a target. It is safe as a part of a URL and as the name of a file."""
+    """The name of a device or a release target, restricted so that it is safe in URLs and file names."""
 
     name = "NAME"
 
@@ -37,7 +37,7 @@ SHORT_NAME: Final = ShortName()
 
 
 def mp_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --mp-dir; the command gets `mp_dir`."""
+    """Add the --mp-dir option, which is passed to the command as `mp_dir`."""
     option = click.option(
         "--mp-dir",
         type=click.Path(file_okay=False, path_type=Path),
@@ -49,7 +49,7 @@ def mp_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def port_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --port; the command gets `port`."""
+    """Add the --port option, which is passed to the command as `port`."""
     option = click.option(
         "--port",
         type=click.Path(readable=False, path_type=Path),
@@ -61,7 +61,7 @@ def port_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @contextmanager
 def explaining_extras() -> Iterator[None]:
-    """Turn the failed import of an optional package into a Failure that names the command to install it."""
+    """Turn the failed import of an optional package into a Failure that says how to install the package."""
     try:
         yield
     except ModuleNotFoundError as error:

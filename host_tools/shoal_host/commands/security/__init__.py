@@ -1,4 +1,4 @@
 """The commands for access tokens, the cluster's certificate authority and join tokens.
 
-They work on files of this machine.
+These commands operate on local files.
 """

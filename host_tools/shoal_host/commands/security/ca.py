@@ -1,4 +1,4 @@
-"""`shoal ca`: the keys of a cluster."""
+"""`shoal ca`: manages a cluster's certificate authority and its nodes' certificates."""
 
 from __future__ import annotations
 
@@ -335,7 +335,7 @@ def enrol(
 
 
 def _token(file: BinaryIO) -> str:
-    """Read the token from the file. Raises ConfigError, whose message never contains the token."""
+    """Read the join token from `file`. Raises ConfigError, whose message never contains the token."""
     try:
         return read_text(file.read(TEXT_CHARS_MAX + 2))
     except ValueError as error:

@@ -13,7 +13,7 @@ from shoal.errors import ConfigError
 
 
 def ca_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --ca-dir; the command gets `ca_dir`."""
+    """Add the --ca-dir option, which is passed to the command as `ca_dir`."""
     option = click.option(
         "--ca-dir",
         type=click.Path(file_okay=False, path_type=Path),
@@ -26,7 +26,7 @@ def ca_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
 
 @contextmanager
 def mistakes(key: str) -> Iterator[None]:
-    """Report a CertificateError as a mistake in the option or argument `key`."""
+    """Convert a CertificateError into a ConfigError for the option or argument named `key`."""
     from shoal.security.certificates import CertificateError
 
     try:
@@ -36,7 +36,7 @@ def mistakes(key: str) -> Iterator[None]:
 
 
 def check_node_id(node_id: str) -> None:
-    """Raise ConfigError if a certificate cannot contain this node id. Call this before writing any file."""
+    """Raise ConfigError if `node_id` is not valid in a certificate. Call this before writing any file."""
     from shoal.security.certificates import make_key, make_request
 
     with mistakes("NODE_ID"):

@@ -172,7 +172,10 @@ def _how_to_open(file: TokenFile, *, shared: bool) -> str:
 
 
 def _warn_first_token(first: Token, *, asks: bool) -> None:
-    """Warn that the first token locks out other clients. With `asks`, prompt before continuing."""
+    """Warn that a node's first token locks out clients without a token.
+
+    If `asks` is true and the token has less than full admin access, also prompt for confirmation.
+    """
     note("this is the node's first token: from now on, requests without a token are refused")
     if first.role == "admin" and not first.streams:
         return

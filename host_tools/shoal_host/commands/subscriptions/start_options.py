@@ -10,7 +10,7 @@ from shoal.types import MAX_VERSION
 
 
 class _Start(click.ParamType[str | int]):
-    """Where a subscription begins."""
+    """The parameter type for a subscription's start: `beginning`, `end` or a position."""
 
     name = "START"
 
@@ -38,7 +38,7 @@ after_option = click.option(
 
 
 def start(start_from: str | int | None, after: int | None) -> str | int | None:
-    """Returns the value of --from or --after, or None if neither was given."""
+    """Return the value of --from or --after, or None if neither was given."""
     if start_from is not None and after is not None:
         raise click.UsageError("give --from or --after, not both")
     return start_from if after is None else after

@@ -26,7 +26,8 @@ from shoal_host.terminal.output import note, note_connection, print_event, print
 
 Selection = tuple[SubscriptionType, Any]
 
-# The command reports connection problems itself. Without a handler, Python would print the library's log too.
+# This command reports connection problems itself. The null handler keeps Python from also printing the client library's
+# log messages about them.
 logging.getLogger("shoal.client.subscriptions").addHandler(logging.NullHandler())
 
 
@@ -143,7 +144,10 @@ def _selection(
     tags: tuple[str, ...],
     any_tag: bool,  # noqa: FBT001
 ) -> Selection | None:
-    """Returns the selection that the options give, or None if they give none. Raises UsageError for two kinds."""
+    """Return the subscription type and selector that the options specify, or None if they specify none.
+
+    Raises UsageError if the options mix different kinds of selector.
+    """
     asked: list[Selection] = []
     if stream_id is not None:
         asked.append(("stream", stream_id))
@@ -170,7 +174,7 @@ async def _existing(store: Store, name: str) -> Selection:
     try:
         found = await store.subscriptions.get(name)
     except NotFound as error:
-        if "subscription" not in error.facts:  # it is the store that is missing
+        if "subscription" not in error.facts:  # the store is missing, not the subscription
             raise
         raise click.UsageError(
             f"there is no subscription {one_line(name)!r} yet: select its events with STREAM, --all, --type, "
@@ -180,7 +184,10 @@ async def _existing(store: Store, name: str) -> Selection:
 
 
 async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...], *, as_json: bool) -> Any:
-    """Several tags used to mean any of them. A subscription that was created that way keeps that meaning."""
+    """Return a selector that requires all `tags`, unless subscription `name` already matches any of them.
+
+    Earlier releases took several tags to mean "any of these". Subscriptions created that way keep that meaning.
+    """
     try:
         found = await store.subscriptions.get(name)
     except NotFound:
@@ -195,7 +202,10 @@ async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...
 
 
 async def _note_others(store: Store, name: str, own: str | None) -> None:
-    """Report when another consumer receives all events. A consumer named `own` is this one, reconnected."""
+    """Tell the user if another consumer is receiving all events of the subscription.
+
+    `own` is this consumer's name. A listed consumer with that name is this consumer's earlier connection.
+    """
     found, stats = await store.subscriptions.get(name), await store.subscriptions.stats(name)
     if found.options.strategy == "single" and stats.consumers and stats.consumers[0] != own:
         first = visible(stats.consumers[0])
@@ -204,7 +214,7 @@ async def _note_others(store: Store, name: str, own: str | None) -> None:
 
 @contextmanager
 def _until_sigterm() -> Iterator[None]:
-    """End the block on SIGTERM without an error, so that a stopped service releases its leases as after Ctrl-C."""
+    """Exit the block cleanly on SIGTERM, so that the consumer releases its leases as it does on Ctrl-C."""
     loop, task = asyncio.get_running_loop(), asyncio.current_task()
     terminated = False
 
@@ -229,7 +239,7 @@ async def _show_and_ack(consumer: Consumer, count: int | None, *, no_ack: bool, 
     while shown != count:
         with _allowing_expired_leases(as_json=as_json):
             event = await anext(consumer)
-            _show(event, as_json=as_json)  # this flushes, so an event is written before it is acknowledged
+            _show(event, as_json=as_json)  # flushes, so the event is output before it is acknowledged
             shown += 1
             if not no_ack:
                 await consumer.ack(event)
@@ -239,7 +249,10 @@ async def _show_and_ack(consumer: Consumer, count: int | None, *, no_ack: bool, 
 
 @contextmanager
 def _allowing_expired_leases(*, as_json: bool) -> Iterator[None]:
-    """Continue after a late acknowledgement, which occurs when a pipe's reader pauses or the node restarts."""
+    """Suppress LeaseExpired, which means that an acknowledgement came too late.
+
+    This happens when the program that reads the output pauses, or when the node restarts.
+    """
     try:
         yield
     except LeaseExpired as error:

@@ -56,7 +56,7 @@ def list_(target: Target, *, as_json: bool) -> None:
         return found, {each.name: each for each in await store.subscriptions.all_stats()} if found else {}
 
     subscriptions, stats = with_store(target, fetch)
-    # A subscription without statistics was deleted in the meantime.
+    # Skip subscriptions without statistics: they were deleted between the two requests.
     found = [(one, stats[one.name]) for one in subscriptions if one.name in stats]
     if as_json:
         documents = [_fields(one) | {"stats": msgspec.to_builtins(numbers)} for one, numbers in found]
@@ -164,7 +164,7 @@ def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) 
     """List the parked events of NAME, with the reasons."""
 
     async def listed(store: Store) -> ParkedPage:
-        """Reads pages until `count` events are found or none are left."""
+        """Read pages of parked events until `count` events are found or none are left."""
         found, at = list[ParkedEvent](), after
         while True:
             page = await store.subscriptions.parked_page(name, at, count - len(found))
@@ -257,7 +257,7 @@ def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
 
 
 def _fields(one: Subscription) -> dict[str, Any]:
-    """Returns a subscription with the fields of the HTTP response."""
+    """Return a subscription as a dict with the same fields as in the HTTP API."""
     return {
         "name": one.name,
         "type": one.type,

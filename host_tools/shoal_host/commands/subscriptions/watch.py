@@ -66,14 +66,14 @@ def watch(
 async def _selected(
     store: Store, subscription: Subscription, begin: str | int | None
 ) -> AsyncIterator[Event]:
-    """Yields the events that the subscription selects, after `begin` or else after its checkpoint."""
+    """Yield the subscription's events, starting after `begin`, or after the checkpoint if `begin` is None."""
     definition = Definition(subscription.type, _encode(subscription.selector), subscription.start_from)
     selector = compile_selector(definition)
     after: int | None = subscription.checkpoint
     if begin is not None:
         after = begin if isinstance(begin, int) else {"beginning": 0}.get(begin)
     if selector.stream_id is not None:
-        # Wait for a stream that does not exist yet, but fail for one that was deleted permanently.
+        # Fail now if the stream was deleted permanently. If it does not exist yet, `tail` waits for it.
         with suppress(StreamNotFound):
             await store.streams.read_page(selector.stream_id, None, 1)
     async for item in store.streams.tail(selector.selection, after, selector.stream_id):
