@@ -58,7 +58,8 @@ export async function request(method, path, { query, body, reviver, signal, time
     signal?.removeEventListener("abort", abort);
   }
   if (response.ok) return text ? JSON.parse(text, reviver) : null;
-  if (response.status === 401 && session.access) signOut("The node no longer accepts this session. Enter a valid token.");
+  if (response.status === 401 && session.access)
+    signOut("The node no longer accepts this session. Enter a valid token.");
   if (response.headers.get("Content-Type") === "application/problem+json") throw new Problem(JSON.parse(text));
   throw new Problem({ code: "unreachable", detail: `A proxy responded with the status ${response.status}.` });
 }

@@ -2,7 +2,7 @@
 
 import { h, patch } from "./dom.js";
 import { happenedMs } from "./fields.js";
-import { day, duration, dateTime, timeOfDay, visible } from "./format.js";
+import { dateTime, day, duration, timeOfDay, visible } from "./format.js";
 import { bounds, paths, percent } from "./plot.js";
 import { Series } from "./series.js";
 import { boardNowMs } from "./status.js";

@@ -2,7 +2,7 @@
 
 import { get, mayEverywhere, request } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, duration, dateTime, number } from "../format.js";
+import { bytes, dateTime, duration, number } from "../format.js";
 import { confirmed } from "../forms.js";
 import { polled } from "../polling.js";
 import {

@@ -86,7 +86,10 @@ function memberCard(cluster, member, lag) {
   const { id, url, alive, role } = member;
   return card(
     null,
-    row(h("h2", {}, text(id), id === cluster.node_id && " (this node)"), badge(alive, alive ? "responds" : "unreachable")),
+    row(
+      h("h2", {}, text(id), id === cluster.node_id && " (this node)"),
+      badge(alive, alive ? "responds" : "unreachable"),
+    ),
     facts({
       Role: id === cluster.leader ? h("strong", {}, "leader") : role,
       Progress:
