@@ -71,7 +71,7 @@ def open_store(
     async def start() -> LocalStore:
         if settings.mode == "cluster":
             return await _open_in_cluster(settings, name, means)
-        node = await Node.open(settings, means=means)
+        node = await Node.open(settings, dependencies=means)
         store = node.store(name)
         store.on_close = node.close
         return store
@@ -83,7 +83,7 @@ async def _open_in_cluster(config: Config, name: str, means: Dependencies | None
     """Open the store as a member of a cluster. Waits until the cluster has created the store."""
     from shoal.cluster.cluster_node import ClusterNode
 
-    member = await ClusterNode.open(config, means=means)
+    member = await ClusterNode.open(config, dependencies=means)
     try:
         await member.start()
         while name not in member.node.stores:

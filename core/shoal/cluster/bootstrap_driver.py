@@ -110,4 +110,4 @@ class BootstrapDriver:
             self._advance()
 
     def _now_ms(self) -> int:
-        return self._node.means.clock.monotonic_ms()
+        return self._node.dependencies.clock.monotonic_ms()

@@ -221,7 +221,7 @@ class CatchUp:
 
     def _thread(self) -> Worker:
         if self._worker is None:
-            self._worker = self._node.means.workers("copy", 1)
+            self._worker = self._node.dependencies.workers("copy", 1)
         return self._worker
 
     async def close(self) -> None:

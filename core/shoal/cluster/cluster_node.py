@@ -98,7 +98,9 @@ class ClusterNode:
         self.on_moved: Callable[[Sequence[str]], None] = lambda _addresses: None
         """Called when the addresses of this node have changed."""
         self._enroller = self._make_enroller() if enrols else None
-        self._duplicates = DuplicateIdentities(f"this one, {identity.node_id}", node.means.clock.monotonic_ms)
+        self._duplicates = DuplicateIdentities(
+            f"this one, {identity.node_id}", node.dependencies.clock.monotonic_ms
+        )
         self.transport = PeerTransport(
             identity,
             self._hello,
@@ -109,7 +111,7 @@ class ClusterNode:
             broken=self._on_broken,
             refused=self._on_refused,
             duplicate=self._duplicates.receive,
-            clock=node.means.clock,
+            clock=node.dependencies.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
             http=lambda: self.peer_http(),  # noqa: PLW0108 - set after the transport is made
@@ -122,14 +124,14 @@ class ClusterNode:
             node.random,
             probe=self.transport.probe,
             alive=self.is_alive,
-            now_ms=node.means.clock.monotonic_ms,
+            now_ms=node.dependencies.clock.monotonic_ms,
         )
         node.feature_level.others = self.members.feature_levels
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
         self.watch = ClusterMonitor(
             node.driver,
             self.members,
-            node.means.clock,
+            node.dependencies.clock,
             applied=lambda: node.journal_only.applied_index,
             bootstrap_status=lambda: self._bootstrap.status,
             has_store=lambda: bool(node.stores) or node.driver.core.is_witness,
@@ -139,7 +141,7 @@ class ClusterNode:
         self.members.is_reported_removed = lambda: self.watch.removed
         self.members.waiting_member = self.stale_members.waiting_member
         self.members.is_connected_from = self.transport.is_connected_from
-        self.members.mistaken = self.transport.mistaken
+        self.members.wrong_port_advice = self.transport.wrong_port_advice
         self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
 
     def _conflict(self) -> str:
@@ -169,7 +171,7 @@ class ClusterNode:
 
     @classmethod
     async def open(
-        cls, config: Config, *, means: Dependencies | None = None, clock: Clock | None = None
+        cls, config: Config, *, dependencies: Dependencies | None = None, clock: Clock | None = None
     ) -> ClusterNode:
         """Open the node named by the certificate in `config.tls_dir`.
 
@@ -188,7 +190,7 @@ class ClusterNode:
             if given not in {None, certified}:
                 raise ConfigError(key, f"is {given!r}, but {tls_dir} holds the certificate of {certified!r}")
         config = msgspec.structs.replace(config, cluster_id=identity.cluster_id, node_id=identity.node_id)
-        node = await Node.open(config, means=means, clock=clock)
+        node = await Node.open(config, dependencies=dependencies, clock=clock)
         try:
             _require_own_data(node, identity)
             enrols = await asyncio.to_thread(can_enrol, tls_dir)
@@ -353,7 +355,7 @@ class ClusterNode:
     # -- time ------------------------------------------------------------------------------------
 
     def _now_ms(self) -> int:
-        return self.node.means.clock.monotonic_ms()
+        return self.node.dependencies.clock.monotonic_ms()
 
     async def _tick(self) -> None:
         while True:

@@ -82,7 +82,7 @@ class Membership:
         """Returns a message about a member that is waiting for approval of its new hardware, or "" if none is."""
         self.is_connected_from: Callable[[str], bool] = lambda _: False
         """Returns whether the given node has an incoming connection to this node, which proves that it is running."""
-        self.mistaken: Mapping[str, str] = {}
+        self.wrong_port_advice: Mapping[str, str] = {}
         """Maps each configured address that is not a peer address, such as an HTTP port, to advice for the user."""
 
     # -- members and other nodes ----------------------------------------------------------------
@@ -378,7 +378,7 @@ class Membership:
                         await asyncio.wait_for(self._hello_received.wait(), RETRY_S)
         except TimeoutError:
             candidates = ", ".join(seen.hello.node_id for seen in self.non_members()) or "none"
-            if advice := self.mistaken.get(address or ""):
+            if advice := self.wrong_port_advice.get(address or ""):
                 raise NotFound(advice, address=address) from None
             who = f"node {node_id!r}" if address is None else f"a node at {address}"
             raise NotFound(

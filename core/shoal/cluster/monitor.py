@@ -223,7 +223,7 @@ class ClusterMonitor:
 
     def _why_not_joined(self) -> str:
         """Describe what this node needs in order to join a cluster, and any configured addresses that are wrong."""
-        advice = sorted(filter(None, self._members.mistaken.values()))
+        advice = sorted(filter(None, self._members.wrong_port_advice.values()))
         return ". ".join([self._bootstrap_status() or self._waits(), *advice])
 
     def _waits(self) -> str:

@@ -93,7 +93,7 @@ class StaleMemberDetector:
         self._later_boot: int | None = None
         """A newer boot number for this node that a peer has reported. Reset to None once the data loss is saved."""
         self._logged_error = ""
-        self.instance = ProcessInstance(node.means.entropy(8))
+        self.instance = ProcessInstance(node.dependencies.entropy(8))
 
     async def begin(self) -> None:
         """Durably increment the boot number. Must run before any peer is contacted. Raises OSError."""
@@ -102,7 +102,7 @@ class StaleMemberDetector:
         self._processes.restore(self._saved.lives)
         boot = await run_job(helper, partial(next_boot, data_dir))
         self._record_start(boot, self._saved.starts, forgot=self._saved.forgot)
-        self._check_hardware(await run_job(helper, self._node.means.serials))
+        self._check_hardware(await run_job(helper, self._node.dependencies.serials))
         await self._save(forgot=self._saved.forgot)
         self._grace_timer = asyncio.get_running_loop().call_later(GRACE_S, self._end_grace_period)
         self._update_vote_eligibility()
@@ -419,7 +419,7 @@ class StaleMemberDetector:
         self._saved = record
 
     def _now_ms(self) -> int:
-        return self._node.means.clock.monotonic_ms()
+        return self._node.dependencies.clock.monotonic_ms()
 
 
 def _key(node: Own | Hello) -> tuple[str, bytes]:

@@ -95,7 +95,7 @@ class Discovery:
         self._known_changed = asyncio.Event()
         self._foreign: set[str] = set()
         self._duplicates: dict[str, int] = {}
-        self.multicast = Multicast(config.discovery, self._next_beacon, self.heard, interfaces)
+        self.multicast = Multicast(config.discovery, self._next_beacon, self.receive_datagram, interfaces)
         self.mdns = Mdns(lambda: self._own, clock, self._discovered)
         port = split_address(config.peer_listen or config.listen)[1]
         self.k8s = K8s(config.discovery.k8s_service or "", port, clock, expire_ms)
@@ -105,9 +105,9 @@ class Discovery:
 
     def peers(self) -> list[Peer]:
         """Return the recently discovered nodes, sorted by id. A node's signed beacon overrides its mDNS record."""
-        heard = {peer.node_id: peer for peer in self.mdns.peers()}
-        heard |= {peer.node_id: peer for peer in self._peers.alive(self._clock.monotonic_ms())}
-        return [heard[node_id] for node_id in sorted(heard)]
+        discovered = {peer.node_id: peer for peer in self.mdns.peers()}
+        discovered |= {peer.node_id: peer for peer in self._peers.alive(self._clock.monotonic_ms())}
+        return [discovered[node_id] for node_id in sorted(discovered)]
 
     def strangers(self) -> list[Peer]:
         """The discovered nodes that belong to another cluster."""
@@ -120,9 +120,11 @@ class Discovery:
         last known addresses. Addresses announced under this node's own id are included, so that the TLS handshake can
         identify the duplicate node, which usually runs from a clone of this node's card.
         """
-        heard = [each for peer in self.peers() if not self._is_foreign(peer) for each in peer.addresses]
+        discovered = [each for peer in self.peers() if not self._is_foreign(peer) for each in peer.addresses]
         known = [address for peer in self._known.all() for address in peer.addresses]
-        return list(dict.fromkeys([*self._seeds, *heard, *self._duplicates, *self.k8s.addresses(), *known]))
+        return list(
+            dict.fromkeys([*self._seeds, *discovered, *self._duplicates, *self.k8s.addresses(), *known])
+        )
 
     def remember(self, node_id: str, addresses: Sequence[str]) -> None:
         """Persist a member's address after a successful TLS handshake."""
@@ -144,7 +146,7 @@ class Discovery:
             for method in self._methods:
                 tasks.create_task(self._repeat(method))
 
-    def heard(self, datagram: bytes, sender: str = "") -> None:
+    def receive_datagram(self, datagram: bytes, sender: str = "") -> None:
         """Handle an untrusted datagram from the host `sender`."""
         beacon = decode(datagram, self._secret)
         if beacon is None:

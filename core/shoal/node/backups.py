@@ -47,7 +47,7 @@ class Backups:
         if self._busy:
             raise TooBusy("another backup of this node is being made: try again when it is done")
         self._busy = True
-        worker, opened = self._node.means.workers("backup", 1), ExitStack()
+        worker, opened = self._node.dependencies.workers("backup", 1), ExitStack()
         try:
             async with aclosing(self._generate(worker, opened, before)) as parts:
                 async for part in parts:
@@ -100,7 +100,7 @@ class Backups:
         """The file's header. Raises InvalidRequest if the previous backup belongs to another history."""
         node = self._node
         history = history_id(node.driver.core.configuration, node.info()["cluster_id"], 0)
-        made_us = node.means.clock.epoch_ms() * 1_000
+        made_us = node.dependencies.clock.epoch_ms() * 1_000
         if before is None:
             return BackupHead(shoal.__version__, made_us, history)
         if before.history != history:
@@ -114,7 +114,7 @@ class Backups:
     def _has_room(self) -> bool:
         """Whether a temporary file may grow without taking disk space that appends need."""
         storage = self._node.config.storage
-        free = self._node.means.files.free_bytes(self._node.config.data_dir)
+        free = self._node.dependencies.files.free_bytes(self._node.config.data_dir)
         return free > storage.reserve_bytes + 2 * storage.segment_bytes
 
 

@@ -71,9 +71,9 @@ class Node:
     The future `failed` is set to an exception when the storage can no longer be trusted. The process must then exit.
     """
 
-    def __init__(self, config: Config, means: Dependencies) -> None:
+    def __init__(self, config: Config, dependencies: Dependencies) -> None:
         self.config = config
-        self.means = means
+        self.dependencies = dependencies
         self._places = places_of(config)
         self._started_at = time.monotonic()
         self._readers: dict[str, StoreReaders] = {}
@@ -89,22 +89,22 @@ class Node:
 
         It replaces the local databases when this node closes.
         """
-        self._threads = Threads(config, means)
+        self._threads = Threads(config, dependencies)
         self.helper = self._threads.helper
-        self._clock_watch = ClockWatch(means.clock, config.data_dir, self.helper)
+        self._clock_watch = ClockWatch(dependencies.clock, config.data_dir, self.helper)
 
     # -- opening ---------------------------------------------------------------------------------
 
     @classmethod
     async def open(
-        cls, config: Config, *, means: Dependencies | None = None, clock: Clock | None = None
+        cls, config: Config, *, dependencies: Dependencies | None = None, clock: Clock | None = None
     ) -> Node:
         """Lock and recover the data directory, and create the configured stores.
 
         Raises DataDirLocked, JournalCorrupt, DatabaseCorrupt or StorageError, with a message that says what to do.
         """
         require_safe_sqlite()
-        node = cls(config, means or Dependencies(clock=clock))
+        node = cls(config, dependencies or Dependencies(clock=clock))
         try:
             await run_job(node._threads.writer, node._take_locks)
             await node._open()
@@ -116,8 +116,8 @@ class Node:
 
     async def _open(self) -> None:
         config = self.config
-        self._reserve = Reserve(self.means.files, config.data_dir, config.storage.reserve_bytes)
-        self._room = FreeSpace(
+        self._reserve = Reserve(self.dependencies.files, config.data_dir, config.storage.reserve_bytes)
+        self._free_space = FreeSpace(
             self._reserve,
             config.data_dir,
             self.helper,
@@ -127,7 +127,7 @@ class Node:
             failed=self.fail,
         )
         opened: Opened = await run_job(
-            self._threads.writer, partial(recover, config, self.means, self._places, self._reserve)
+            self._threads.writer, partial(recover, config, self.dependencies, self._places, self._reserve)
         )
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
@@ -147,30 +147,32 @@ class Node:
                 if future.done():
                     future.result()
         self._retention.prepare()
-        self._room.keep()
+        self._free_space.keep()
 
     async def _make_driver(self, opened: Opened) -> RaftDriver:
         """Create the Raft driver from the journal."""
         own = Own(self._journal.identity.node_id, self._journal.identity.incarnation)
-        core, self.random = await start_raft(own, opened, self.config, self.means, self._threads.journal)
+        core, self.random = await start_raft(
+            own, opened, self.config, self.dependencies, self._threads.journal
+        )
         return RaftDriver(
             core,
             self._journal,
             self._threads.journal,
-            self.means.clock,
+            self.dependencies.clock,
             own=own,
-            give_reserve=self._room.release_reserve,
+            give_reserve=self._free_space.release_reserve,
             failed=self.fail,
         )
 
     def _take_locks(self) -> None:
         """Lock the data directory, and the directories outside it that are configured for single stores."""
         for directory in (self.config.data_dir, *(other.parent for other in self._places.other_directories)):
-            self._locks.append(Lock(directory, self.means.files))
+            self._locks.append(Lock(directory, self.dependencies.files))
 
     def _make_pipeline(self, last_event_us: int) -> None:
         storage = self.config.storage
-        self._ids = EventIds(self.means.entropy, now_ms=self.means.clock.epoch_ms)
+        self._ids = EventIds(self.dependencies.entropy, now_ms=self.dependencies.clock.epoch_ms)
         self._writer = Writer(
             self._engine,
             self._journal,
@@ -179,7 +181,7 @@ class Node:
             committed=self._on_committed,
             resumed=lambda: self.sequencer.resume(),  # noqa: PLW0108 - the sequencer is created below
             failed=self.fail,
-            full=self._room.mark_full,
+            full=self._free_space.mark_full,
             release_reserve=self._reserve.release,
         )
         self._retention = JournalRetention(
@@ -191,18 +193,18 @@ class Node:
             failed=self.fail,
         )
         self._compaction = Compaction(
-            self.means.files,
+            self.dependencies.files,
             self._places,
             self._engine,
             self._journal,
             self._writer,
             self._readers,
-            self._room,
+            self._free_space,
             undisturbed=self._verifying,
-            make_worker=partial(self.means.workers, "copying", 1),
+            make_worker=partial(self.dependencies.workers, "copying", 1),
             failed=self.fail,
         )
-        self.clock = SharedClock(self.means.clock, self.driver.own.node_id)
+        self.clock = SharedClock(self.dependencies.clock, self.driver.own.node_id)
         self.sequencer = Sequencer(
             consensus=self.driver,
             applier=self._writer,
@@ -217,7 +219,7 @@ class Node:
             event_time=self.clock.event_time,
             forwarding=Forwarding(
                 self.driver.own.node_id,
-                int.from_bytes(self.means.entropy(6)) << 14,
+                int.from_bytes(self.dependencies.entropy(6)) << 14,
                 self.driver.send_bulk,
             ),
             failed=self.fail,
@@ -234,13 +236,13 @@ class Node:
             self.changes,
             lambda: self.driver.core.configuration,
             self._writer.raise_file_level,
-            self.means.entropy,
+            self.dependencies.entropy,
         )
         self.leadership = RaftLeadership(
             self.driver,
             self.sequencer,
             wanted,
-            self.means.clock.monotonic_ms,
+            self.dependencies.clock.monotonic_ms,
             begin_group=self._begin_group,
         )
         self.driver.changed = self.sequencer.term_began = self.leadership.changed
@@ -252,10 +254,10 @@ class Node:
             readers=self._readers,
             reader_worker=self._threads.reader,
             ids=self._ids,
-            clock=self.means.clock,
+            clock=self.dependencies.clock,
             clock_state=self._clock_watch.state,
             leadership=self.leadership,
-            vfs=self.means.vfs,
+            vfs=self.dependencies.vfs,
             failed=self.fail,
             history=lambda made: history_id(self.driver.core.configuration, cluster_id, made),
         )
@@ -318,7 +320,7 @@ class Node:
     def fail(self, error: BaseException) -> None:
         """Stop serving because of an error that the node cannot recover from, and report it in `failed`."""
         if isinstance(error, StateDiverged):
-            self.helper.submit(partial(mark_diverged, self.means.files, self._engine.directory))
+            self.helper.submit(partial(mark_diverged, self.dependencies.files, self._engine.directory))
         elif is_corrupt(error):
             self.helper.submit(partial(mark_damaged, self._engine.directory))
         error = explained(error, self._engine.directory)
@@ -342,7 +344,9 @@ class Node:
         Does blocking I/O. Raises OSError, StorageError.
         """
         self._compaction.stop_for_install()
-        return Importer(self.means.files, self._places, self._journal.identity, vfs=self.means.vfs)
+        return Importer(
+            self.dependencies.files, self._places, self._journal.identity, vfs=self.dependencies.vfs
+        )
 
     async def hold(self, job: Callable[[], object] = lambda: None) -> None:
         """Commit all applied entries to the databases, then run `job` on the writer's thread."""
@@ -371,7 +375,7 @@ class Node:
 
     def info(self) -> dict[str, Any]:
         """The node's identity and current state."""
-        quality = self.means.clock.wall().quality
+        quality = self.dependencies.clock.wall().quality
         config, identity, driver = self.config, self._journal.identity, self.driver
         return {
             "node_id": identity.node_id,
@@ -431,7 +435,9 @@ class Node:
             self.sequencer.decider.flush()
             self._writer.commit()
             await self._threads.wait_for_writer()
-            return await verify_stores(list(self.stores), self._engine, self.means, self._raise_if_closing)
+            return await verify_stores(
+                list(self.stores), self._engine, self.dependencies, self._raise_if_closing
+            )
 
     def _raise_if_closing(self, _what: str, _count: int) -> None:
         if self._closed:
@@ -452,7 +458,7 @@ class Node:
         if self._closed:
             return
         self._closed = self._retention.closed = True
-        self._room.close()
+        self._free_space.close()
         self._clock_watch.close()
         await self._compaction.close()
         self.leadership.close()
@@ -516,8 +522,8 @@ class Node:
 class Threads:
     """The threads of a node. Each kind of work has separate threads, so slow reads or commits never delay appends."""
 
-    def __init__(self, config: Config, means: Dependencies) -> None:
-        make = means.workers
+    def __init__(self, config: Config, dependencies: Dependencies) -> None:
+        make = dependencies.workers
         self.journal = make("journal", 1)
         self.writer = make("writer", 1)
         self.reader = make("reader", max(config.store(s.name).reader_pool_size for s in config.stores))
@@ -542,7 +548,7 @@ class Threads:
 
 
 async def start_raft(
-    own: Own, opened: Opened, config: Config, means: Dependencies, journal_worker: Worker
+    own: Own, opened: Opened, config: Config, dependencies: Dependencies, journal_worker: Worker
 ) -> tuple[RaftNode, Random]:
     """Create the Raft core and its random source. A standalone node with an empty journal becomes the only member."""
     journal = opened.journal
@@ -550,8 +556,8 @@ async def start_raft(
         alone = [Member(own.node_id, own.incarnation)]
         await run_job(journal_worker, partial(write_first_configuration, journal, alone))
     start = await run_job(journal_worker, partial(read_start, journal, opened.applied))
-    random = Random(int.from_bytes(means.entropy(8)))  # noqa: S311 - spreads elections
-    clock = means.clock
+    random = Random(int.from_bytes(dependencies.entropy(8)))  # noqa: S311 - spreads elections
+    clock = dependencies.clock
     core = RaftNode(own, start, journal.hard_state, random=random, now_ms=clock.monotonic_ms())
     if config.mode == "single":
         require_only_member(own.node_id, core.configuration, config.data_dir)
@@ -560,7 +566,7 @@ async def start_raft(
 
 
 async def verify_stores(
-    names: Sequence[str], engine: Engine, means: Dependencies, progress: Callable[[str, int], None]
+    names: Sequence[str], engine: Engine, dependencies: Dependencies, progress: Callable[[str, int], None]
 ) -> Verification:
     """Verify the committed data of the named stores on a separate thread.
 
@@ -575,12 +581,12 @@ async def verify_stores(
             raise asyncio.CancelledError
         progress(what, count)
 
-    worker = means.workers("verify", 1)
+    worker = dependencies.workers("verify", 1)
     try:
         for name in names:
             created_index = engine.created.get(name, 0)
             part, path = Verification(), engine.file_of(name, created_index)
-            verify = partial(verify_file, progress=report, vfs=means.vfs, running=True)
+            verify = partial(verify_file, progress=report, vfs=dependencies.vfs, running=True)
             await run_job(worker, partial(verify, path, name, part))
             if engine.created.get(name) == created_index:  # otherwise the store was dropped meanwhile
                 found.merge(part)

@@ -42,7 +42,7 @@ _HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 
 
 def restore(
-    backups: Sequence[BackupFile], config: Config, means: Dependencies, progress: Callable[[int], None]
+    backups: Sequence[BackupFile], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
 ) -> Identity:
     """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new node.
 
@@ -60,9 +60,9 @@ def restore(
             stack.callback(Lock(directory).close)
         _require_empty(places)
         try:
-            return _fill(backups, config, places, means, progress)
+            return _fill(backups, config, places, dependencies, progress)
         except DiskFull as error:
-            free = means.files.free_bytes(config.data_dir)
+            free = dependencies.files.free_bytes(config.data_dir)
             raise DiskFull(
                 f"{config.data_dir} has no space for the backup, only {free:,} bytes are free: free some space, "
                 "then start the same command again"
@@ -75,21 +75,21 @@ def _fill(
     backups: Sequence[BackupFile],
     config: Config,
     places: Places,
-    means: Dependencies,
+    dependencies: Dependencies,
     progress: Callable[[int], None],
 ) -> Identity:
-    files = means.files
+    files = dependencies.files
     files.mkdir(places.root)
     write_current(files, places.root, "\n".join([RESTORING, *map(str, places.other_directories)]))
     files.sync_dir(config.data_dir)
-    identity = new_identity(config, means.entropy)
-    importer = Importer(files, places, identity, vfs=means.vfs, replaces=NO_GENERATION)
+    identity = new_identity(config, dependencies.entropy)
+    importer = Importer(files, places, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
     with closing(importer):
         importer.abandon()  # remove what an interrupted restore has left
         for backup in backups:
             _feed(importer, backup, progress, last=backup is backups[-1])
         state = importer.seal()
-    _make_journal(config, means, identity, state)
+    _make_journal(config, dependencies, identity, state)
     write_current(files, places.root, FIRST_GENERATION)
     return identity
 
@@ -101,12 +101,14 @@ def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None
         progress(len(chunk))
 
 
-def _make_journal(config: Config, means: Dependencies, identity: Identity, state: TransferState) -> None:
+def _make_journal(
+    config: Config, dependencies: Dependencies, identity: Identity, state: TransferState
+) -> None:
     """Create a journal that continues after the backup's last entry, with this node as the only member."""
     directory = config.data_dir / "journal"
-    empty(means.files, directory)
+    empty(dependencies.files, directory)
     journal = open_journal(
-        means.files,
+        dependencies.files,
         directory,
         lambda: identity,
         segment_bytes=config.storage.segment_bytes,
@@ -117,7 +119,7 @@ def _make_journal(config: Config, means: Dependencies, identity: Identity, state
         if not journal.has_space_to_reset():
             raise DiskFull(DISK_FULL)
         journal.reset_to(state.index, state.term, state.configuration, state.configuration_index)
-        own, random_bytes = Own(identity.node_id, identity.incarnation), means.entropy(MARK_BYTES)
+        own, random_bytes = Own(identity.node_id, identity.incarnation), dependencies.entropy(MARK_BYTES)
         write_sole_voter(journal, own, state.term, random_bytes)
 
 

@@ -87,7 +87,7 @@ class SharedClock:
             return own
         return WallReading(self._known.offset_us + self.monotonic_ms() * 1000, "ntp")
 
-    def tell(self, time_us: int) -> None:
+    def set_time(self, time_us: int) -> None:
         """Use the time that an operator gives, unless the machine's clock is synchronised. Raises InvalidRequest."""
         if not is_plausible(time_us):
             raise InvalidRequest(
@@ -133,7 +133,7 @@ class SharedClock:
             times = [each.known for each in self._reports.values() if each.known is not None]
             self._take(choose(self._known, times, self._own_id, now_ms))
 
-    def boards(self) -> dict[str, BoardTime]:
+    def node_times(self) -> dict[str, BoardTime]:
         """Map each node id to that node's current time, for this node and all peers that respond."""
         now_ms, own = self.monotonic_ms(), self._own_message()
         self._forget_silent(now_ms)

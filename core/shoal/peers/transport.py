@@ -108,7 +108,7 @@ class PeerTransport:
         self._probed_ms: dict[str, int] = {}
         self._probing: set[asyncio.Task[None]] = set()
         self._leaving: set[asyncio.Task[None]] = set()
-        self.mistaken: dict[str, str] = {}
+        self.wrong_port_advice: dict[str, str] = {}
         """Maps each probed address that is not a peer port to advice for the operator, or to "" if there is none."""
         self._logged: set[tuple[str, str]] = set()
         self.ticks = 0
@@ -401,7 +401,7 @@ class PeerTransport:
             if link.peer is None:
                 await self._explain(link, "")
             else:
-                self.mistaken.pop(address, None)
+                self.wrong_port_advice.pop(address, None)
         except ssl.SSLError as error:
             await self._explain(link, f"no TLS, is it of another cluster? {error}")
         except (OSError, ValueError) as error:
@@ -409,11 +409,11 @@ class PeerTransport:
 
     async def _explain(self, link: Link, otherwise: str) -> None:
         """Report an address at which no peer responded. Check once whether it is an HTTP port for clients."""
-        if link.address not in self.mistaken:
-            if len(self.mistaken) >= _REMEMBERED_MAX:
-                self.mistaken.clear()
-            self.mistaken[link.address] = await http_port_advice(link.address)
-        if text := self.mistaken[link.address] or otherwise:
+        if link.address not in self.wrong_port_advice:
+            if len(self.wrong_port_advice) >= _REMEMBERED_MAX:
+                self.wrong_port_advice.clear()
+            self.wrong_port_advice[link.address] = await http_port_advice(link.address)
+        if text := self.wrong_port_advice[link.address] or otherwise:
             self.link_problem(link, text)
 
 

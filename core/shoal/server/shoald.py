@@ -80,10 +80,10 @@ class Shoald:
     """A running node with its HTTP server. Use it in `async with`. Simulations pass their own dependencies."""
 
     def __init__(
-        self, config: Config, means: Dependencies | None = None, log: RecentLog | None = None
+        self, config: Config, dependencies: Dependencies | None = None, log: RecentLog | None = None
     ) -> None:
         self._config = config
-        self._means = means
+        self._dependencies = dependencies
         self._diagnostics = Diagnostics(log or RecentLog())
         self._stack = AsyncExitStack()
         self._cluster: ClusterNode | None = None
@@ -169,18 +169,18 @@ class Shoald:
 
     async def _open_node(self, clock: Clock) -> None:
         """Open the node, in cluster mode together with its connections to the other members."""
-        config, means = self._config, self._means
+        config, dependencies = self._config, self._dependencies
         if config.mode == "cluster":
             # Imported late, because a standalone node does not need it.
             from shoal.cluster.cluster_node import ClusterNode
 
             self._cluster = await self._stack.enter_async_context(
-                await ClusterNode.open(config, means=means, clock=clock)
+                await ClusterNode.open(config, dependencies=dependencies, clock=clock)
             )
             self._node = self._cluster.node
         else:
             self._node = await self._stack.enter_async_context(
-                await Node.open(config, means=means, clock=clock)
+                await Node.open(config, dependencies=dependencies, clock=clock)
             )
             await asyncio.to_thread(stand_alone, config.data_dir)
 
@@ -356,7 +356,7 @@ async def serve(
     config: Config,
     ready: Callable[[str], None] = print_ready,
     *,
-    means: Dependencies | None = None,
+    dependencies: Dependencies | None = None,
     log: RecentLog | None = None,
 ) -> None:
     """Run a node until SIGTERM or SIGINT. A second signal ends the process immediately. Raises ShoalError."""
@@ -366,13 +366,13 @@ async def serve(
 
             token_file, seeds = config.join_token_file, config.seeds
             await enrol_at_first_start(config.tls_dir, token_file, seeds, config.node_id, stop=daemon.stop)
-        await daemon.run(lambda: Shoald(config, means, log))
+        await daemon.run(lambda: Shoald(config, dependencies, log))
 
 
 def run(
     config: Config,
     *,
-    means: Dependencies | None = None,
+    dependencies: Dependencies | None = None,
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None,
 ) -> int:
     """Run `serve` in a new event loop and return the exit code. Errors are printed to stderr in at most three lines."""
@@ -380,7 +380,14 @@ def run(
     output = configure_logging(config)
     try:
         with asyncio.Runner(loop_factory=loop_factory or _loop_factory()) as runner:
-            runner.run(serve(config, partial(output.put, descriptor=STDOUT), means=means, log=output.recent))
+            runner.run(
+                serve(
+                    config,
+                    partial(output.put, descriptor=STDOUT),
+                    dependencies=dependencies,
+                    log=output.recent,
+                )
+            )
     except (ConfigError, DataDirLocked) as error:
         output.put(f"shoald: {error}")
         return EXIT_USAGE

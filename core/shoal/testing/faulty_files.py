@@ -145,7 +145,7 @@ class FaultFile:
             self._seen = seen
         return self._faults
 
-    def tell(self, faults: DiskFaults) -> None:
+    def set_faults(self, faults: DiskFaults) -> None:
         """Write `faults` to the file, replacing its contents atomically."""
         partial = self._path.with_suffix(".new")
         partial.write_bytes(msgspec.json.encode(faults))

@@ -73,10 +73,10 @@ class _NodeDependencies(Dependencies):
 class _Kept(Node):
     """A node that registers itself in its dependencies, so that it can be closed even while still opening."""
 
-    def __init__(self, config: Config, means: Dependencies) -> None:
-        super().__init__(config, means)
-        if isinstance(means, _NodeDependencies):
-            means.node = self
+    def __init__(self, config: Config, dependencies: Dependencies) -> None:
+        super().__init__(config, dependencies)
+        if isinstance(dependencies, _NodeDependencies):
+            dependencies.node = self
 
     def let_go(self) -> None:
         """Close files and connections, whatever state they are in."""
@@ -166,7 +166,7 @@ class SimNode:
         )
         self._loop.spawn(process, self._run(process, self._dependencies))
 
-    async def _run(self, process: SimProcess, means: Dependencies) -> None:
+    async def _run(self, process: SimProcess, dependencies: Dependencies) -> None:
         stores = [
             store
             if store.data_dir is None
@@ -175,7 +175,7 @@ class SimNode:
         ]
         config = msgspec.structs.replace(self._config, data_dir=self._directory(), stores=tuple(stores))
         try:
-            node = await _Kept.open(config, means=means)
+            node = await _Kept.open(config, dependencies=dependencies)
         except Exception as error:  # noqa: BLE001 - reported to the simulation
             self._end_by_itself(process, error)
             return

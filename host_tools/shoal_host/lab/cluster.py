@@ -122,7 +122,7 @@ class LabNode:
 
     async def set_disk_faults(self, faults: DiskFaults) -> None:
         """Set the faults that the node's disk simulates, replacing any previous faults."""
-        await asyncio.to_thread(self._disk.tell, faults)
+        await asyncio.to_thread(self._disk.set_faults, faults)
 
     async def ask(self, path: str) -> dict[str, Any] | None:
         """GET `path` from the node, and return the response body, or None if the request fails."""

@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
     if own.dial:
         loop_factory = partial(DetouringLoop, dict(own.dial))
-    return shoald.run(config, means=dependencies, loop_factory=loop_factory)
+    return shoald.run(config, dependencies=dependencies, loop_factory=loop_factory)
 
 
 def detour(text: str) -> tuple[Address, Address]:

@@ -92,7 +92,7 @@ async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluste
     (cluster.directory / "n3" / MEMBER_STARTS_FILE).unlink()
     second, third = await cluster.start("n2"), await cluster.start("n3")
     await until(lambda: third.node.is_alive("n2") and second.node.is_alive("n3"))
-    now_ms, core = third.node.node.means.clock.monotonic_ms, third.node._driver.core
+    now_ms, core = third.node.node.dependencies.clock.monotonic_ms, third.node._driver.core
     end_ms = now_ms() + 3 * core.timeout_ms
     await until(lambda: now_ms() > end_ms)
     assert (second.node._driver.leader, third.node._driver.leader) == (None, None)

@@ -177,10 +177,10 @@ async def test_the_address_of_a_node_with_the_same_name_is_tried_until_it_is_sil
     """TLS identifies the other node. The address in a node's own beacon is not tried."""
     node = DiscoveryNode(cluster_config(free_port()), "one")
     for address in ("one:4590", "copy:4590"):
-        node.discovery.heard(encode(Beacon("reef", "one", (address,), 1, 7), SECRET))
+        node.discovery.receive_datagram(encode(Beacon("reef", "one", (address,), 1, 7), SECRET))
     assert node.discovery.addresses() == ["copy:4590"]
     node.clock.advance(1_000)
-    node.discovery.heard(encode(Beacon("reef", "one", ("one:4590",), 1, 8), SECRET))
+    node.discovery.receive_datagram(encode(Beacon("reef", "one", ("one:4590",), 1, 8), SECRET))
     assert node.discovery.addresses() == []
 
 

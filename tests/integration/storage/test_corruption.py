@@ -146,7 +146,7 @@ async def test_a_damaged_database_with_a_truncated_journal_prevents_startup(tmp_
     damage(database(tmp_path))
     before = {path.name: path.read_bytes() for path in (tmp_path / "db" / "g1").iterdir()}
     with pytest.raises((DatabaseCorrupt, StorageError), match="restore the data directory"):
-        await Node.open(small(tmp_path), means=inline_dependencies())
+        await Node.open(small(tmp_path), dependencies=inline_dependencies())
     if damage not in {empty, gone}:
         after = {path.name: path.read_bytes() for path in (tmp_path / "db" / "g1").iterdir()}
         assert after.keys() >= before.keys()
@@ -158,7 +158,7 @@ async def test_a_large_file_is_checked_after_a_reader_found_damage(tmp_path, mon
     live = await filled(tmp_path)
     monkeypatch.setattr(engine, "CHECKED_BYTES", 0)
     pages_of_events(database(tmp_path))
-    node = await Node.open(small(tmp_path), means=inline_dependencies())
+    node = await Node.open(small(tmp_path), dependencies=inline_dependencies())
     with pytest.raises(DatabaseCorrupt, match="Restart the node"):
         await node.store("main").streams.read_all(count=1_000)
     assert isinstance(node.failed.exception(), DatabaseCorrupt)
@@ -173,7 +173,7 @@ async def test_damage_found_by_the_writer_stops_the_node_and_the_next_start_rebu
     live = await filled(tmp_path)
     monkeypatch.setattr(engine, "CHECKED_BYTES", 0)
     pages_of_events(database(tmp_path))
-    node = await Node.open(small(tmp_path), means=inline_dependencies())
+    node = await Node.open(small(tmp_path), dependencies=inline_dependencies())
     with pytest.raises((DatabaseCorrupt, apsw.CorruptError)):
         await node.store("main").streams.append("s0", ANY_VERSION, events(50))
         await commit(node)
@@ -191,7 +191,7 @@ async def test_a_damaged_journal_is_refused_and_left_unchanged(tmp_path):
     data[6_000] ^= 1
     path.write_bytes(data)
     with pytest.raises(JournalCorrupt, match="backup"):
-        await Node.open(small(tmp_path), means=inline_dependencies())
+        await Node.open(small(tmp_path), dependencies=inline_dependencies())
     assert path.read_bytes() == data
 
 

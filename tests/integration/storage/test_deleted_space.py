@@ -171,13 +171,13 @@ async def test_a_full_disk_accepts_appends_again_after_a_delete(tmp_path: Path) 
         await asyncio.to_thread(node._reserve.release)
         files.free = 4 * SEGMENT
         assert not await hold_reserve(node)
-        node._room.mark_full()
+        node._free_space.mark_full()
         with pytest.raises(DiskFull):
             await store.streams.append("later", ANY_VERSION, events(1))
         await store.streams.delete("gone", hard=True)
         await until(node, lambda: database_of(node).free_bytes > 1_000 * PAD)
         await settle(node)
-        node._room.keep()
+        node._free_space.keep()
         await until(node, lambda: node.sequencer.disk_full is None)
         await store.streams.append("later", ANY_VERSION, events(1))
         assert node._journal.floor_bytes == 0

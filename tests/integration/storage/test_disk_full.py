@@ -97,7 +97,7 @@ async def test_a_delete_uses_the_reserve_when_no_space_is_free(tmp_path):
         with pytest.raises(DiskFull):
             await store.streams.append("t", ANY_VERSION, events(1))
         files.free = None
-        node._room._on_reserve(await hold_reserve(node))
+        node._free_space._on_reserve(await hold_reserve(node))
         await store.streams.append("t", ANY_VERSION, events(1))
     async with opened(small(tmp_path)) as node:
         assert await node.store("main").streams.list_streams() == ["t"]
@@ -135,7 +135,7 @@ async def test_alarms_can_save_their_state_on_a_full_disk(tmp_path):
 @pytest.mark.parametrize("name", ["write", "sync_data"])
 async def test_a_failed_write_or_sync_stops_the_node_and_is_never_retried(tmp_path, name):
     files = FailingFiles(code=errno.EIO, only=name)
-    node = await Node.open(small(tmp_path), means=dependencies(files))
+    node = await Node.open(small(tmp_path), dependencies=dependencies(files))
     store = node.store("main")
     await store.streams.append("s", NO_STREAM, events(1))
     files.at = len(files.calls) + 1
@@ -153,7 +153,7 @@ async def test_a_failed_write_or_sync_stops_the_node_and_is_never_retried(tmp_pa
 
 async def test_closing_while_the_disk_fails_does_not_hang(tmp_path):
     files = FailingFiles(code=errno.EIO, only="sync_data")
-    node = await Node.open(small(tmp_path), means=dependencies(files))
+    node = await Node.open(small(tmp_path), dependencies=dependencies(files))
     files.at = len(files.calls) + 1
     waiting = asyncio.ensure_future(node.store("main").streams.append("s", NO_STREAM, events(1)))
     await asyncio.sleep(0)
@@ -224,7 +224,7 @@ async def test_a_commit_on_a_full_disk_is_rolled_back_and_replayed_from_the_jour
         with pytest.raises(DiskFull):
             await store.streams.append("c", NO_STREAM, events(1))
         await store.streams.delete("b")
-        node._room._on_reserve(await hold_reserve(node))
+        node._free_space._on_reserve(await hold_reserve(node))
         await store.streams.append("c", NO_STREAM, events(1))
         await commit(node)
         live = await everything(node)
@@ -268,7 +268,7 @@ async def test_nothing_is_appended_while_the_reserve_cannot_be_allocated(tmp_pat
         assert node.info()["disk_full"]
         await store.streams.delete("s")
         files.free = None
-        node._room._on_reserve(await hold_reserve(node))
+        node._free_space._on_reserve(await hold_reserve(node))
         assert await store.streams.append("s", NO_STREAM, events(1)) == 0
     assert [
         record.levelname for record in caplog.records if record.name == "shoal.storage.disk.free_space"
@@ -289,7 +289,7 @@ async def test_startup_on_a_full_disk_fails_with_a_clear_message(tmp_path):
 
 
 async def test_if_the_reserve_is_not_enough_the_node_stops_and_nothing_is_lost(tmp_path, full):
-    node = await Node.open(small(tmp_path), means=Dependencies(clock=FakeClock(), vfs=full.name))
+    node = await Node.open(small(tmp_path), dependencies=Dependencies(clock=FakeClock(), vfs=full.name))
     store = node.store("main")
     await store.streams.append("a", NO_STREAM, events(3))
     await settle(node)
@@ -383,7 +383,7 @@ async def test_a_store_dropped_and_recreated_since_the_last_commit_survives_the_
 
 
 async def test_a_node_closes_on_a_full_disk_without_losing_events(tmp_path, full):
-    node = await Node.open(small(tmp_path), means=Dependencies(clock=FakeClock(), vfs=full.name))
+    node = await Node.open(small(tmp_path), dependencies=Dependencies(clock=FakeClock(), vfs=full.name))
     await node.store("main").streams.append("a", NO_STREAM, events(3))
     full.full = True
     await node.close()
@@ -423,7 +423,7 @@ async def test_a_disk_filled_by_another_process_loses_nothing(tiny_disk):
         (directory / "filler").unlink(missing_ok=True)
         files.free = None
         if node.sequencer.disk_full is not None:
-            node._room._on_reserve(await hold_reserve(node))
+            node._free_space._on_reserve(await hold_reserve(node))
         await store.streams.append("after", NO_STREAM, events(3, size=8_000))
         live = await everything(node)
     async with opened(config) as again:

@@ -255,9 +255,9 @@ async def first_run(
     late = Workload(LATE, seed, disk.mark, Model())
     clock, temporary = FakeClock(), TemporaryStore(disk.mark)
     dependencies = dependencies_of(disk, files, clock, seed)
-    async with await Node.open(config(disk.root, segment_bytes), means=dependencies) as node:
+    async with await Node.open(config(disk.root, segment_bytes), dependencies=dependencies) as node:
         await work(node, [main], clock, ROUNDS // 2, temporary)
-    async with await Node.open(config(disk.root, segment_bytes), means=dependencies) as node:
+    async with await Node.open(config(disk.root, segment_bytes), dependencies=dependencies) as node:
         with slow_reader(disk):
             await work(node, [main], clock, ROUNDS // 4, temporary)
         await node.create_store(LATE)
@@ -330,7 +330,7 @@ async def second_run(
     clock, temporary = FakeClock(), TemporaryStore(disk.mark)
     workloads = [Workload(name, image.seed, disk.mark, model) for name, model in models.items()]
     async with await Node.open(
-        config(disk.root), means=dependencies_of(disk, files, clock, image.seed)
+        config(disk.root), dependencies=dependencies_of(disk, files, clock, image.seed)
     ) as node:
         await temporary.resume(node)
         for workload in workloads:

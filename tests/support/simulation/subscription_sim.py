@@ -69,7 +69,9 @@ class Simulation:
 
     async def run(self, steps: int) -> None:
         """Runs random steps, then ends all faults and checks that every event was delivered."""
-        self.node = await Node.open(small(self.directory / "0"), means=inline_dependencies(clock=self.clock))
+        self.node = await Node.open(
+            small(self.directory / "0"), dependencies=inline_dependencies(clock=self.clock)
+        )
         await self._subscriptions.create(self.type, self.selector, NAME, **self.options)
         actions: list[tuple[Callable[[], Awaitable[None]], float]] = [
             (self._append, 6),
@@ -212,7 +214,7 @@ class Simulation:
         target = image(source, self.directory / str(self.generation))
         self.trace.append("kill")
         await self.node.close()
-        self.node = await Node.open(small(target), means=inline_dependencies(clock=self.clock))
+        self.node = await Node.open(small(target), dependencies=inline_dependencies(clock=self.clock))
 
     # -- what must hold --------------------------------------------------------------------------
 

@@ -26,7 +26,7 @@ class Receiver:
         self._make = make_importer
         node: Any = SimpleNamespace(
             make_importer=self._try,
-            means=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
+            dependencies=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
             random=Random(1),
             install=None,
             fail=self.failures.append,
@@ -75,7 +75,7 @@ async def test_a_sender_reports_a_database_failure(caplog: pytest.LogCaptureFixt
     node: Any = SimpleNamespace(
         make_exporter=lambda: SimpleNamespace(close=lambda: None),
         journal_only=SimpleNamespace(require_stores=breaks),
-        means=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
+        dependencies=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
     )
     copies = CatchUp(node, lambda node_id, message: sent.append((node_id, message)) or True, lambda: None)
     copies.receive("n2", AskCopy(7, b""))

@@ -101,17 +101,17 @@ def test_a_time_set_on_one_node_reaches_all_and_its_echo_is_ignored() -> None:
     nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"), c=(START_US - DAY_US, "rtc"))
     nodes.run_s(3)
     assert nodes.clocks["b"].wall() == (3_000_000, "unknown")
-    nodes.clocks["b"].tell(START_US)
+    nodes.clocks["b"].set_time(START_US)
     nodes.run_s(60)
     assert nodes.clocks["b"].wall().epoch_us == START_US + 60_000_000
     assert [nodes.source(name) for name in "abc"] == ["peer", "told", "peer"]
     assert max(nodes.error_us(name, START_US + 60_000_000) for name in "ac") < NEAR_US
-    assert {each.known_by for each in nodes.clocks["a"].boards().values()} == {"b"}
+    assert {each.known_by for each in nodes.clocks["a"].node_times().values()} == {"b"}
 
 
 def test_a_node_whose_time_was_set_recovers_it_from_peers_after_a_restart() -> None:
     nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"))
-    nodes.clocks["a"].tell(START_US)
+    nodes.clocks["a"].set_time(START_US)
     nodes.run_s(5)
     nodes.restart("a")
     nodes.run_s(5)
@@ -120,9 +120,9 @@ def test_a_node_whose_time_was_set_recovers_it_from_peers_after_a_restart() -> N
 
 def test_a_time_set_later_replaces_an_earlier_one_on_every_node() -> None:
     nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"), c=(0, "unknown"))
-    nodes.clocks["a"].tell(START_US + YEAR_US)  # The operator's clock was wrong.
+    nodes.clocks["a"].set_time(START_US + YEAR_US)  # The operator's clock was wrong.
     nodes.run_s(60)
-    nodes.clocks["b"].tell(START_US)
+    nodes.clocks["b"].set_time(START_US)
     nodes.run_s(10)
     assert max(nodes.error_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
     clock = nodes.clocks["c"]  # Event order also follows the new time on a possible next leader.
@@ -133,7 +133,7 @@ def test_a_time_set_later_replaces_an_earlier_one_on_every_node() -> None:
 
 def test_synchronised_time_replaces_a_manual_time_and_is_held_when_sync_is_lost() -> None:
     nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"), c=(0, "unknown"))
-    nodes.clocks["a"].tell(START_US + DAY_US)
+    nodes.clocks["a"].set_time(START_US + DAY_US)
     nodes.run_s(10)
     nodes.machines["b"].set_wall(START_US, "ntp")
     nodes.run_s(10)
@@ -155,7 +155,7 @@ def test_forwarded_time_ages_after_the_synchronised_node_is_gone() -> None:
     nodes.up.remove("a")
     nodes.run_s(10 * LIVE_MS // 1000)
     assert all(nodes.clocks[name].time_message().age_s * 1000 > LIVE_MS for name in "bcd")
-    nodes.clocks["d"].tell(START_US + DAY_US)  # A time that is set now takes precedence.
+    nodes.clocks["d"].set_time(START_US + DAY_US)  # A time that is set now takes precedence.
     nodes.run_s(5)
     assert nodes.error_us("b", START_US + DAY_US + 5_000_000) < NEAR_US
 
@@ -178,13 +178,13 @@ def test_an_implausible_time_message_is_ignored(message: TimeMessage, trip_ms: i
     clock = SharedClock(FakeClock(5, "unknown"), "a")
     clock.receive("b", message, trip_ms)
     assert clock.wall() == (5, "unknown")
-    assert clock.boards()["a"].source == "unknown"
+    assert clock.node_times()["a"].source == "unknown"
 
 
 def test_a_time_source_of_a_later_release_is_shown_as_unknown() -> None:
     clock = SharedClock(FakeClock(5, "unknown"), "a")
     clock.receive("b", TimeMessage(START_US, "atomic", "b"), 2)
-    found = clock.boards()["b"]
+    found = clock.node_times()["b"]
     assert (found.source, found.time_us) == ("unknown", START_US + 1000)
     assert clock.wall().epoch_us == START_US + 1000
 
@@ -194,9 +194,9 @@ def test_a_manual_time_is_refused_if_implausible_and_ignored_if_synchronised() -
     clock = SharedClock(machine, "a")
     for wrong_us in (0, LAST_US + 1):
         with pytest.raises(InvalidRequest):
-            clock.tell(wrong_us)
+            clock.set_time(wrong_us)
     machine.set_wall(START_US, "ntp")
-    clock.tell(START_US + DAY_US)
+    clock.set_time(START_US + DAY_US)
     assert clock.wall() == (START_US, "ntp")
     machine.set_wall(START_US, "rtc")
     assert clock.wall() == (START_US, "rtc")
@@ -205,6 +205,6 @@ def test_a_manual_time_is_refused_if_implausible_and_ignored_if_synchronised() -
 def test_reading_the_time_status_changes_nothing() -> None:
     machine = FakeClock(START_US, "ntp")
     clock = SharedClock(machine, "a")
-    assert clock.boards()["a"] == BoardTime(START_US, "ntp", "a")
+    assert clock.node_times()["a"] == BoardTime(START_US, "ntp", "a")
     machine.set_wall(START_US + DAY_US, "rtc")
     assert clock.wall() == (START_US + DAY_US, "rtc")

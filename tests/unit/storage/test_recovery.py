@@ -47,7 +47,7 @@ async def filled(directory, count=3):
 
 async def refused(directory, match):
     with pytest.raises(StorageError, match=match):
-        await Node.open(small(directory), means=inline_dependencies())
+        await Node.open(small(directory), dependencies=inline_dependencies())
 
 
 async def test_a_missing_journal_is_refused(tmp_path):

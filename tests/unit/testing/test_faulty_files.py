@@ -105,7 +105,7 @@ def test_the_fault_file_is_read_again_after_it_changes(tmp_path) -> None:
     file = FaultFile(tmp_path / "faults.json")
     assert file() == DiskFaults()
     for faults in (DiskFaults(full=True), DiskFaults(fails={"write": "EIO"}, stall=3), DiskFaults()):
-        FaultFile(tmp_path / "faults.json").tell(faults)
+        FaultFile(tmp_path / "faults.json").set_faults(faults)
         assert file() == faults
         assert file() == faults
     (tmp_path / "faults.json").unlink()

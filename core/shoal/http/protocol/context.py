@@ -187,10 +187,10 @@ class ServedFeatureLevel(Protocol):
 class ServedClock(Protocol):
     """The cluster's shared clock. See shoal.node.shared_clock."""
 
-    def boards(self) -> Mapping[str, BoardTime]:
+    def node_times(self) -> Mapping[str, BoardTime]:
         """Return the current time on this node and on each node that responds, by node id."""
 
-    def tell(self, time_us: int) -> None:
+    def set_time(self, time_us: int) -> None:
         """Set the clock to a time supplied by an operator. Raises InvalidRequest."""
 
 

@@ -1,6 +1,6 @@
 // The live charts.
 
-import { inStore, read, session } from "../api.js";
+import { inStore, mayEverywhere, read, session } from "../api.js";
 import { boardCharts, MEASURED } from "../board-charts.js";
 import { Chart } from "../chart.js";
 import { h, patch } from "../dom.js";
@@ -76,10 +76,13 @@ export async function nowView(parameters, signal) {
 async function findReadings(wanted) {
   const latest = async (stream_pattern) =>
     (await read(inStore("events"), { types: MEASURED, stream_pattern, direction: "backward", limit: 30 })).events;
-  const [recent, { streams }] = await Promise.all([
-    latest(wanted ?? `${BOARD_PREFIX}*`),
+  // A token for some streams is refused a pattern that reaches beyond its own.
+  const allBoards = mayEverywhere("read") ? `${BOARD_PREFIX}*` : undefined;
+  const [found, { streams }] = await Promise.all([
+    latest(wanted ?? allBoards),
     read(inStore("streams"), { prefix: BOARD_PREFIX, limit: 100 }),
   ]);
+  const recent = found.filter((event) => wanted || event.stream_id.startsWith(BOARD_PREFIX));
   const summarised = streams.flatMap(({ stream_id }) => stream_id.match(/^.+(?=-minutes$)/) ?? []);
   const active = recent.map((event) => event.stream_id);
   const board = active.find((id) => id === `board-${session.info.node.node_id}`) ?? active[0];

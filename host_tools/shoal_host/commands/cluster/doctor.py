@@ -210,9 +210,9 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Row]:
         )
     except (ShoalError, OSError) as error:
         return [("discovery", "FAILS", str(error), "fix that, or specify nodes with --seed")]
-    heard = len(peers) + len(addresses)
-    if heard:
-        return [("discovery", "ok", f"{heard} found by {methods}", "")]
+    discovered = len(peers) + len(addresses)
+    if discovered:
+        return [("discovery", "ok", f"{discovered} found by {methods}", "")]
     seeds = f"; seeds: {', '.join(settings.seeds)}" if settings.seeds else ""
     if settings.seeds or found:
         return [

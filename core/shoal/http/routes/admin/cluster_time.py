@@ -78,13 +78,13 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 async def set_time(call: Call, query: NoQuery) -> web.StreamResponse:
     """Set the time on this node, which sends it to the others. Nodes with synchronised clocks keep their time."""
     now = await call.decoded(SetTimeRequest, call.context.limits)
-    call.context.node.clock.tell((now.time - _EPOCH) // timedelta(microseconds=1))
+    call.context.node.clock.set_time((now.time - _EPOCH) // timedelta(microseconds=1))
     return call.respond(await _view(call))
 
 
 async def _view(call: Call) -> ClusterTime:
     context = call.context
-    known = context.node.clock.boards()
+    known = context.node.clock.node_times()
     own_id = context.node.info()["node_id"]
     own = known[own_id]
     members = [member["id"] for member in context.cluster.view()["members"]]
