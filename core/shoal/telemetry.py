@@ -133,10 +133,10 @@ def attach(
     names = tuple(EVENTS) if events is None else tuple(dict.fromkeys(map(tuple, events)))
     unknown = [name for name in names if name not in EVENTS]
     if unknown:
-        raise InvalidRequest(f"no telemetry event is called {unknown[0]}", pointer="events")
+        raise InvalidRequest(f"unknown telemetry event {unknown[0]}", pointer="events")
     with _lock:
         if handler_id in _ids():
-            raise AlreadyExists(f"telemetry handler {handler_id!r} is attached, detach it first")
+            raise AlreadyExists(f"telemetry handler {handler_id!r} is already attached: detach it first")
         for name in names:
             _attached[name] = (*_attached.get(name, ()), _Attached(handler_id, fn, config))
 
@@ -189,7 +189,7 @@ def _report(handler_id: str, event: EventName, error: BaseException) -> None:
     if not _detach(handler_id):
         return  # another thread has already detached and reported this handler
     name = ".".join(event)
-    _log.error("telemetry handler %r failed at %s and is detached", handler_id, name, exc_info=error)
+    _log.error("telemetry handler %r failed at %s and was detached", handler_id, name, exc_info=error)
     emit(HANDLER_FAILED, {"count": 1}, {"handler_id": handler_id, "event": name, "reason": repr(error)})
 
 

@@ -36,7 +36,7 @@ by a quorum.
 
 
 class DefaultCount(int):
-    """The type of a read's default `count`. A read that this default cuts short issues a warning."""
+    """The type of a read's default `count`. A read issues a warning if the default truncates its result."""
 
     __slots__ = ()
 

@@ -189,9 +189,9 @@ class DeviceApi:
 
     @asynccontextmanager
     async def _replacing_app(self) -> AsyncIterator[None]:
-        """Guard a change of the user's program. Old versions are deleted only after the old process has exited.
+        """Wrap the replacement of the user's program, and delete the old versions afterwards.
 
-        That process may need its files until then. The wait is limited to `_APP_STOP_S`.
+        The old process may still need its files, so the deletion waits up to `_APP_STOP_S` for it to exit.
         """
         if self._app_lock.locked():
             raise TooBusy("another request is changing the board's program")

@@ -27,6 +27,6 @@ def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
         if number == inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
             content, skipped = data[int(offset) :], False
         end = number, len(data)
-    # An incomplete UTF-8 sequence at the end is not consumed, so the next request returns it.
+    # Leave an incomplete UTF-8 sequence at the end for the next request.
     text, used = codecs.utf_8_decode(content, "replace")
     return LogText(text, None if end is None else f"{end[0]}:{max(0, end[1] - len(content) + used)}", skipped)

@@ -126,7 +126,7 @@ def _join(interface: Interface) -> socket.socket:
     joined = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     membership = struct.pack("4s4xi", socket.inet_aton(GROUP[0]), interface.number)
     try:
-        # The store's discovery may use the same port.
+        # Share the port, because the store's node discovery may also listen on it.
         joined.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         joined.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, interface.name.encode())
         joined.setsockopt(socket.IPPROTO_IP, socket.IP_MULTICAST_TTL, 255)

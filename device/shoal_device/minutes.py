@@ -57,7 +57,7 @@ class Minutes:
         return completed
 
     def _summary(self) -> NewEvent:
-        """Build the summary event. Its `occurred_at` is that of the last reading, if that reading has one.
+        """Build the summary event, copying `occurred_at` from the last reading if it is set.
 
         A summary without `occurred_at` is subject to later time corrections, just like its readings.
         """

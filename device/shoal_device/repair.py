@@ -73,7 +73,7 @@ class RepairPort:
         try:
             tls = await asyncio.to_thread(self._certificate, settings)
         except ConfigError as error:
-            # The board is set up for HTTPS, so accept no tokens over plain HTTP.
+            # HTTPS is configured but unusable. Refuse requests, so that no token is accepted over plain HTTP.
             handler = self._refuse
             self._report(f"the repair port accepts no tokens: {error}")
         address = join_address(split_address(settings.listen)[0], REPAIR_PORT)

@@ -18,7 +18,7 @@ KEPT_BYTES: Final = 1_000_000_000
 LARGE_EVENT_BYTES: Final = 2_000
 """A generous event size, used to estimate the size of an existing stream.
 
-If the estimate exceeds the limit, the default policy could remove events at once, so it is left to the operator.
+If the estimate exceeds `KEPT_BYTES`, the default policy is not set, because it could remove events at once.
 """
 POLLS_AFTER_REFUSAL: Final = 60
 
@@ -28,10 +28,10 @@ MARK: Final = "default_retention_bytes"
 
 
 class DefaultRetention:
-    """Sets the default retention policy, once, for each of `stream_ids` that no user's policy covers.
+    """Sets the default retention policy, once, for each of `stream_ids` that has no policy yet.
 
-    A marker event in the first stream records that this was done. The marker stays in the stream's aggregate even after
-    the event itself is removed.
+    A marker event in the first stream records that the policy was set. The marker stays in the stream's aggregate even
+    after the event itself is removed.
     """
 
     def __init__(

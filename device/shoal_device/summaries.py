@@ -119,7 +119,7 @@ class Summaries:
                 self._report(f"minutes are not summarised: {error}")
                 return
             except ShoalError as error:
-                # The task that appends the readings already reports that the store is unavailable.
+                # Do not report Unavailable here: the task that appends the readings already does.
                 if not (self._failing or isinstance(error, Unavailable)):
                     self._report(f"minutes will be summarised later: {error}")
                     self._failing = True

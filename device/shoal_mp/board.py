@@ -7,7 +7,7 @@ import machine
 
 _RP2 = sys.platform == "rp2"
 _CONTROL = 0x400D8000 if "RP2350" in sys.implementation._machine else 0x40058000  # noqa: SLF001
-# The RP2 SDK sets this register for a watchdog, and clears it for a software reset.
+# The RP2 SDK sets this register when it enables the watchdog, and clears it before a software reset.
 _SCRATCH = _CONTROL + 0x1C
 
 
@@ -33,7 +33,7 @@ async def feed() -> None:
 def stop() -> None:
     """Disable the watchdog (on an ESP32, postpone it by 30 minutes).
 
-    It would otherwise interrupt a deployment by cable, or the deep sleep of an RP2.
+    A running watchdog would interrupt a deployment by cable, or the deep sleep of an RP2.
     """
     if _RP2:
         machine.mem32[_CONTROL] = machine.mem32[_SCRATCH] = 0

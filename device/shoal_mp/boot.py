@@ -22,7 +22,7 @@ if _CPYTHON:
 
     sys.dont_write_bytecode = True  # stale bytecode in a slot could be run in place of a newer release
 else:
-    # Early collections keep a small heap from fragmenting, which would leave no memory for an update.
+    # Collect garbage early: a small heap would otherwise become too fragmented for an update.
     gc.threshold(gc.mem_free() // 16)  # type: ignore[attr-defined]
 
 
@@ -70,7 +70,7 @@ class Supervisor:
                 self.spawn(board.keep_connected(device.config["wifi"]))
         update_first = self.state.pop("update_first", False)
         slots.report(self.state, device)
-        # Update before loading the application. One that blocks or exhausts memory could otherwise never be replaced.
+        # Update before loading the application, so that even one that hangs or exhausts memory can be replaced.
         if update_first:
             await self.send()
             if await self.update(alone=True):
@@ -146,7 +146,7 @@ class Supervisor:
             if await self.update(alone=False):
                 return 0
             if state["report"]:
-                slots.report(state, device)  # the next iteration sends it before any sleep
+                slots.report(state, device)  # the next iteration sends the report before sleeping
             elif sleep_s or restart:
                 return sleep_s
 
@@ -167,13 +167,13 @@ class Supervisor:
         if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
             return False
         try:
-            slots.save(state, update_first=not alone)  # save first: memory may run out later
+            slots.save(state, update_first=not alone)  # saved now, as the download may exhaust memory
             from . import ota
 
             await ota.install(device, state, version)
         except (OSError, MemoryError) as error:
             self.retry_ms = self.deadline("retry_s", 60)
-            reason = repr(error)  # the client wraps a MemoryError in an OSError
+            reason = repr(error)  # search the text, as the client wraps a MemoryError in an OSError
             if "MemoryError" in reason:
                 if alone:
                     slots.reject(state, version, "out of memory")

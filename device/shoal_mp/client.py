@@ -5,7 +5,7 @@ import json
 import os
 import struct
 
-# The large modules come first. In other orders, compiling the sources fragments a 64 KB heap too much.
+# Import the large modules first, or compiling them fragments a 64 KB heap too much.
 # isort: off
 from .transport import Connection, authentic, mac, probe
 from .log import Log
@@ -41,7 +41,7 @@ class Client:
         config, connection = self.config, self.connection
         await self.lock.acquire()  # `async with` would compile to much more bytecode
         try:
-            # In order: the open connection, the last good URL, the configured ones, multicast, broadcast.
+            # Try in turn: the open connection, the last good URL, the configured URLs, multicast, broadcast.
             places = [connection.url if connection.writer else "", config.get("last_url", "")]
             places += config.get("urls", [])
             known = len(places)
@@ -64,10 +64,10 @@ class Client:
                     result = await work(*arguments)
                 except (OSError, ValueError, MemoryError, asyncio.TimeoutError) as error:
                     connection.close()
-                    if not self.retry_s:  # a node's refusal is more informative than the timeouts of others
+                    if not self.retry_s:  # do not replace a node's refusal with another node's timeout
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
-                    if index or self.retry_s:  # a stale idle connection does not rule out its node
+                    if index or self.retry_s:  # if only the idle connection failed, its node may be retried
                         tried.append(url)
                 else:
                     self.error = None
@@ -82,8 +82,8 @@ class Client:
         """Send the records that are in the log now. Does not wait for records that are added meanwhile."""
         log = self.log
         last = log.last
-        # Send `hello` on a new connection, if the acknowledged position may be unknown, or if there is nothing else
-        # to send.
+        # Send `hello` if the connection is new, the node's last acknowledgement is unknown, or the log has no unsent
+        # records.
         if not self.connection.writer or log.mark in (0, last):
             await self.exchange("hello")
         setbacks = 0
@@ -93,7 +93,7 @@ class Client:
                 break
             await self.exchange("events", struct.pack("<IHI", first, count, previous), data)
             if log.mark < first:
-                setbacks += 1  # one rewind is normal after the log has diverged
+                setbacks += 1  # a diverged log restarts under a new id, so allow one setback
                 if setbacks > 1:
                     raise OSError("batch not stored")
         return True

@@ -34,7 +34,7 @@ class Clock:
         # 32-bit ports wrap at 2**30 ticks. Other ports wrap at a multiple of that, so this mask suits them all.
         self._ms += (ticks - self._ticks) & 0x3FFFFFFF
         self._ticks = ticks
-        if self.memory:  # save on every call, because NTP may change the RTC at any time
+        if self.memory:  # save the count on every call, because NTP may change the RTC at any time
             self.memory(struct.pack("<4s4sqq", b"EVC1", self.id, self._ms - _rtc_ms(), self.offset_ms))
         return self._ms
 

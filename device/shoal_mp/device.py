@@ -84,7 +84,7 @@ class Device(Client):
                     wait_s, backoff_s = 60, 1
                 else:
                     wait_s, backoff_s = backoff_s, min(2 * backoff_s, 300)
-                    await asyncio.sleep(self.retry_s or 0.25)  # even urgent events wait this long
+                    await asyncio.sleep(self.retry_s or 0.25)  # an urgent event cannot cut this delay short
                 try:
                     await asyncio.wait_for(self._wake.wait(), wait_s * (256 + os.urandom(1)[0]) / 512)
                 except asyncio.TimeoutError:

@@ -40,9 +40,9 @@ def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, in
             intact_end = end
             yield seq, previous, crc, start, end
         elif start == intact_end:
-            # This record is damaged, so try each offset for the next record. That record's CRC chains from this
-            # record's stored CRC or, if the stored CRC is damaged, from the recomputed one. The search is slow, so if
-            # it fails, the scan follows the stored lengths until it reaches an intact record.
+            # This record is damaged, so search every offset for the next one. The next CRC is chained to the damaged
+            # record's CRC, so try both its stored and its recomputed value. The search is slow: after one failure, the
+            # scan only follows the stored lengths until it reaches an intact record.
             computed = _chain(previous, seq, b"")
             for candidate in range(start + 7, start + 1031):
                 computed = crc32(data[candidate - 1 : candidate], computed)
@@ -83,17 +83,17 @@ class Log:
             self.last = first - 1
             for record in _scan(data, first, first + 4096):
                 self.last, _, self.crc, _, self._size = record
-            # Skip as many record numbers as a damaged tail could contain, at 7 bytes per record. No number is then
-            # reused, and the node sees the loss as a gap. Segments are never written empty, so assume that one which
-            # reads as empty was full.
+            # Skip as many record numbers as a damaged tail could contain, at 7 bytes per record, so that no number is
+            # reused and the node sees the loss as a gap. An empty segment is never written, so no data means a failed
+            # read: assume that the segment was full.
             self.last += ((len(data) or 4096) - self._size + 6) // 7
         self._saved = state = bytes(self._load("id"))
         if state[20:] != pack("<I", crc32(state[:20])):
             # The saved log id is lost or missing, so create one. Existing records may have been sent under the old id.
             # A non-zero parent id, even a random one, makes the node check them for duplicates.
             state = os.urandom(16 if self.last else 8) + bytes(12)
-        # `dropped` counts the events that were lost before they got a record number, and are not yet reported. Lost
-        # records that had a number are reported by the node.
+        # `dropped` counts unreported events that were lost before they got a record number. The node detects and
+        # reports the loss of numbered records.
         self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
 
     def append(self, payloads: list[bytes]) -> int:
@@ -145,9 +145,10 @@ class Log:
         return first, count, chain, self.buffer[begin:stop]
 
     def acknowledge(self, mark: int, crc: int) -> None:
-        """Process a node's acknowledgement of the records up to `mark`, and delete the segments that it covers.
+        """Process a node's acknowledgement of the records up to number `mark`, and delete the covered segments.
 
-        If `mark` and `crc` do not match the local records, the log has diverged and takes a new id instead.
+        If `mark` and `crc` do not match the local records, nothing is deleted: the log has diverged from the node's
+        copy, and gets a new id.
         """
         if not self._agrees(mark, crc):
             self.id, self.parent, self.mark = os.urandom(8), self.id, 0
@@ -171,7 +172,7 @@ class Log:
                 yield _scan(self._load(first), first, stop)
 
     def _agrees(self, mark: int, crc: int) -> bool:
-        older = True  # a mark before every intact record is safe to accept: it discards nothing
+        older = True  # accept a `mark` older than every intact record, since that discards nothing
         for segment in self.read(0):
             for seq, previous, own, _, _ in segment:
                 if seq == mark:
@@ -201,7 +202,7 @@ class Log:
         else:
             if len(self._firsts) >= self.segments:
                 raise OSError(28)  # as if the file system were full
-            self._size = 0  # even a failed write may create the new segment, so close the old one
+            self._size = 0  # stop using the old segment: even a failed write may create the new one
             files.replace(self._path(self.last + 1), pack("<I", self.crc), *parts)
             self._firsts.append(self.last + 1)
         self._size, self.last, self.crc = size, seq, crc

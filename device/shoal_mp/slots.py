@@ -65,7 +65,7 @@ def start(*, hung: bool) -> "State":
             reject(state, version, "unconfirmed")
         elif version:
             save(state, starts=state["starts"] + 1, report=["device.update_trying", {"version": version}])
-    except (OSError, ValueError) as error:  # skip the trial: without saved counts it might never end
+    except (OSError, ValueError) as error:  # skip the trial: it might never end if starts cannot be counted
         state.update(trial=0, report=["device.boot_error", {"reason": repr(error)}])
     return state
 

@@ -77,8 +77,8 @@ class Connection:
         self.reader, self.writer = await asyncio.open_connection(
             host, int(port or (443 if context else 80)), ssl=context
         )
-        # Set TCP_NODELAY on MicroPython (CPython sets it itself). The unix port does not define the constant, so 1 is
-        # the fallback. The RP2 port defines a different value.
+        # Set TCP_NODELAY, which only CPython does by default. Its value depends on the MicroPython port. The unix port
+        # does not define the constant, and uses 1.
         if hasattr(self.writer, "s") and not context:
             self.writer.s.setsockopt(6, getattr(socket, "TCP_NODELAY", 1), 1)
 

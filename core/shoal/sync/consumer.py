@@ -81,7 +81,7 @@ class Consumer(Iterator[Delivered]):
         """
         if iscoroutinefunction(handler) or iscoroutinefunction(getattr(handler, "__call__", None)):  # noqa: B004 - this inspects `__call__`, and is not a test for callables
             raise TypeError(
-                "the handler must be a plain function here; for an `async def` one use shoal.open or connect"
+                "shoal.sync needs a plain function as handler; for `async def`, use shoal.open or shoal.connect"
             )
         jobs: SimpleQueue[_Job | None] = SimpleQueue()
 

@@ -76,7 +76,7 @@ class LoopCall(Generic[T]):
         if task is None:
             raise ShuttingDown("the store is closed; open it again")
         if task.cancelled():
-            raise ShuttingDown("the store was closed while this call waited", outcome="unknown")
+            raise ShuttingDown("the store was closed while this call was in progress", outcome="unknown")
         for warning in self._warnings:
             warn_caller(warning)
         return task.result()
@@ -117,15 +117,14 @@ class LoopThread:
             raise not_ours("this store")
         if works_for(self._loop):
             call.refuse()
-            raise RuntimeError("shoal.sync would wait for itself here; use the async store on an event loop")
+            raise RuntimeError("shoal.sync would deadlock on its own event loop; use the async store here")
         self._calls.add(call)
         try:
             if self._refusing or not self._submit(call.start):
                 call.refuse()
             return wait()
         except BaseException:
-            # Usually this is Ctrl-C. If the error came from the coroutine, the call has ended and `abandon` does
-            # nothing.
+            # The error is usually Ctrl-C. If the coroutine itself raised it, `abandon` is a harmless no-op.
             self._submit(call.abandon)
             raise
         finally:
@@ -218,7 +217,7 @@ _threads: WeakSet[LoopThread] = WeakSet()
 
 
 def _stop_all() -> None:
-    with ExitStack() as stack:  # so that all are stopped even if one fails
+    with ExitStack() as stack:  # stops every thread even if one `stop` fails
         for thread in list(_threads):
             stack.callback(thread.stop)
 

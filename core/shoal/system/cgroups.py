@@ -52,7 +52,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 continue
             top /= controller
         group = top / path.lstrip("/")
-        if not group.is_dir():  # a container may see the host's path, while its cgroup is at `top`
+        if not group.is_dir():  # in a container, `group` may be a host path; use `top` then
             group = top
         yield group
         while group != top:

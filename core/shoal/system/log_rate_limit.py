@@ -48,10 +48,10 @@ class LogRateLimiter(Generic[T]):
         self._repeats: OrderedDict[str, _Repeats[T]] = OrderedDict()
 
     def count(self, line: str, record: T) -> int | None:
-        """Register one occurrence of `line`, and return None if it should be suppressed.
+        """Register one occurrence of the message `line`. Returns None if the occurrence should be suppressed.
 
-        Otherwise return how many repeats were suppressed since the message was last logged. If `record` turns out to be
-        the last suppressed occurrence, `calm` returns it later.
+        Otherwise returns the number of repeats suppressed since the message was last logged. The latest suppressed
+        `record` is saved for `calm`.
         """
         now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
         repeats = self._repeats.pop(kind, None)

@@ -33,7 +33,7 @@ def open_standard_files() -> None:
 def print_line(line: str, stream: TextIO | None = None) -> None:
     """Print a line to `stream` (default: stderr). Drop it if the stream fails or blocks for `PATIENCE_MS`."""
     target = sys.stderr if stream is None else stream
-    if target is None:  # the file was closed before Python started
+    if target is None:  # the stream was closed before Python started
         return
     with suppress(OSError, ValueError):
         if _is_writable(target):

@@ -33,7 +33,7 @@ class FakeClock:
     def advance(self, ms: float) -> None:
         """Let `ms` milliseconds pass on both clocks."""
         if ms < 0:
-            raise ValueError("time does not go back; use set_wall for a clock that does")
+            raise ValueError("cannot advance by a negative time; use set_wall to set the wall clock back")
         self._monotonic_us += round(ms * 1000)
         self._epoch_us += round(ms * 1000)
 

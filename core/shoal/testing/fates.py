@@ -108,7 +108,7 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # The truncation was lost, so blocks that were allocated after the truncation belong to no file.
+            # The truncation was lost, so later writes beyond this size went to blocks that belong to no file.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

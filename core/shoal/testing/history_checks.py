@@ -65,13 +65,13 @@ def check_unique(history: History) -> list[str]:
         if sent is None:
             found.append(f"event {event.event_id} at position {event.position} was never sent")
         elif sent.refused:
-            found.append(f"event {event.event_id} is there, but {sent.first} was reported as not applied")
+            found.append(f"event {event.event_id} is stored, but {sent.first} was reported as not applied")
         elif not any(_same(event, other) for operation in sent.operations for other in operation.events):
-            found.append(f"event {event.event_id} is there with other content than {sent.first} sent")
+            found.append(f"event {event.event_id} is stored with other content than {sent.first} sent")
     for operation in history.appends:
         there = [event for event in operation.events if event.event_id in history.by_id]
         if 0 < len(there) < len(operation.events) and not history.may_be_deleted(operation.events[0]):
-            found.append(f"only {len(there)} of {len(operation.events)} events of {operation} are there")
+            found.append(f"only {len(there)} of {len(operation.events)} events of {operation} are stored")
     return found
 
 
@@ -82,7 +82,7 @@ def check_order(history: History) -> list[str]:
         first = min(events) if stream_id in history.deletes else 0
         last = max(events)
         found += [
-            f"stream {stream_id} has no version {version}, but version {last}"
+            f"stream {stream_id} has no version {version}, although it reaches version {last}"
             for version in range(first, last)
             if version not in events
         ]
@@ -266,7 +266,7 @@ def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]
     Each operation is assigned the earliest linearization point that real time allows. If every assigned point is within
     its operation's range, a valid order exists. This takes O(n log n).
     """
-    # A heap ordered by completion time. Each item includes its assigned place and the `_Point` that forced that place.
+    # A heap of (completion time, number, assigned linearization point, operation that forced that point).
     running: list[tuple[float, int, int, _Point]] = []
     reached, by = 0, None
     for number, point in enumerate(sorted(points, key=lambda point: point.invoked_us)):

@@ -218,7 +218,9 @@ class MemoryStreams(InProcessStreams):
             raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
         if len(found) > 1:
             candidates = [{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in found]
-            raise Ambiguous(f"{len(found)} streams hold the id {event_id!r}", candidates=candidates)
+            raise Ambiguous(
+                f"{len(found)} streams have an event with the id {event_id!r}", candidates=candidates
+            )
         return Event.of_row(found[0])
 
     async def get_version(self, stream_id: str, **_: Any) -> int:
@@ -457,7 +459,7 @@ class MemoryStore:
             async with asyncio.timeout(timeout_ms / 1000), memory.grown:
                 await memory.grown.wait_for(lambda: memory.state.position >= position)
         except TimeoutError:
-            raise Timeout(f"position {position} did not come within {timeout_ms} ms") from None
+            raise Timeout(f"position {position} was not reached within {timeout_ms} ms") from None
 
     async def read_barrier(self, consistency: Consistency | None) -> None:
         """Return at once, because reads are always up to date."""

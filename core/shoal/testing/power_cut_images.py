@@ -32,7 +32,7 @@ class Decision(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """A directory at `path` as a power cut left it. `marks` are the log's marks from before the cut."""
+    """A directory at `path` as a power cut left it. `marks` are the `Mark` entries logged before the cut."""
 
     path: Path
     cut: int

@@ -69,7 +69,7 @@ class RecordingFile(apsw.VFSFile):
     def xLock(self, level: int) -> None:  # noqa: N802
         """Lock as the default VFS does, but report an I/O error as "busy".
 
-        The last reader to close cannot take the lock. SQLite tolerates that failure, but apsw would raise it.
+        Locking fails when the last reader closes the database. SQLite ignores the error, but apsw would raise it.
         """
         try:
             super().xLock(level)

@@ -139,14 +139,14 @@ class SimLoop(asyncio.BaseEventLoop):
     def _run_once(self) -> None:
         while not self._next:
             if not self._due:
-                raise Stuck("nothing is left to happen")
+                raise Stuck("the simulation has nothing left to run")
             when, _, timer = heapq.heappop(self._due)
             if not timer.cancelled():
                 self._now_s, self._turns = when, 0
                 self._next.append(timer)
         self._turns += 1
         if self._turns > TURNS_MAX:
-            raise Stuck(f"{TURNS_MAX} callbacks at one instant; the last: {self._next[0]!r}")
+            raise Stuck(f"{TURNS_MAX} callbacks ran without time advancing; the last: {self._next[0]!r}")
         handle = self._next.popleft()
         process = _process_of(handle)
         if handle.cancelled() or (process is not None and process.dead):

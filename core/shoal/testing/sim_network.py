@@ -168,7 +168,7 @@ class SimNetwork:
         if cut or self._rng.random() < 0.5:
             return
         if peer_process is None:
-            # In the other half of the cases, the peer's machine is off and silent.
+            # The peer is down. Half the time its machine reports that; otherwise the machine is off and silent.
             if self._rng.random() < 0.5:
                 self._in_process(process, host.gone, name[1])
         elif not peer_process.stopped:

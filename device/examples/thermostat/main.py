@@ -22,7 +22,7 @@ GPIO_CHIP, GPIO_LINE = Path("/dev/gpiochip0"), 17
 ON_BELOW_C, OFF_ABOVE_C = 4.0, 6.0
 INTERVAL_S = 10
 
-# The numbers of Linux's ioctl interfaces for I2C and GPIO (version 2).
+# Linux's ioctl constants for I2C and GPIO (API version 2).
 I2C_SELECT, GPIO_GET_LINE, GPIO_SET_VALUES, GPIO_OUTPUT = 0x0703, 0xC250B407, 0xC010B40F, 8
 LINE_REQUEST = struct.Struct("=I252x32sQ264xI24xi")  # line, consumer, flags, number of lines, descriptor
 

@@ -73,7 +73,7 @@ class Boot:
             zone = self.paths.root / "usr/share/zoneinfo" / self.settings.time_zone
             (self.paths.run / "localtime").symlink_to(zone.resolve(strict=True))
         with trying("configure its network"):
-            # Without a data partition, SSH gets a host key that lasts until the next start.
+            # Without a data partition, SSH's host key is kept in RAM and lasts only until the next boot.
             host_keys = self.paths.system if os.access(self.paths.system, os.W_OK) else self.paths.run
             (self.paths.run / "ssh").symlink_to(host_keys)
             write_network_files(self.paths, self.settings)

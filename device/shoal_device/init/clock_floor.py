@@ -13,8 +13,8 @@ SAVE_EVERY_S: Final = 3600
 def starting_time(now_s: float, built_s: int, file: Path) -> int | None:
     """Return the time to set at boot, or None if the clock is already plausible. Raises OSError.
 
-    A clock is plausible if it is at or after the firmware's build time. Such a clock is trusted even if the saved time
-    is later, because the saved time may be wrong.
+    The clock is plausible if it is at or after the firmware's build time. It is then left alone even if the time saved
+    in `file` is later, because the saved time may be wrong.
     """
     if now_s >= built_s:
         return None

@@ -56,7 +56,7 @@ class Heartbeat:
     def ended(self, now_s: float) -> None:
         """Record that the store has exited.
 
-        The deadline is extended only if the store had become ready. A crash loop therefore runs into the deadline.
+        The heartbeat deadline is extended only if the store had become ready, so a crash loop misses the deadline.
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
@@ -108,8 +108,8 @@ class StoreHealth:
         if store is None or not heartbeat.is_overdue(uptime_s):
             return "none"
         if data == "ok" and not self.repair:
-            # Reset only if the crash note can be saved. Unrecorded resets would escape the limit and could repeat
-            # forever.
+            # Reset only after saving the crash note. The reset limit counts these notes, so without them the board
+            # could reset forever.
             with self._problems.trying("write its crash notes"):
                 notes.add(self._note(failure, uptime_s, time_s))
                 return "reset-board"

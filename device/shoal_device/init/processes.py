@@ -49,7 +49,7 @@ class _Supervised:
 class Processes:
     """The supervised processes. `clean_up` is called whenever the process of a service has exited.
 
-    Each process's output pipe is registered with `selector`, with a callback that reads the pipe as its data.
+    Each process's output pipe is registered with `selector`. The key's `data` is a callback that reads the pipe.
     """
 
     def __init__(

@@ -38,6 +38,6 @@ class UBootSelector:
         return decode_environment(self._card.read(block.offset, block.size))
 
     def _write(self, **variables: str) -> None:
-        # The active copy is written last, so that one of the two is always intact.
+        # Write the spare copy before the one in use, so that a power cut always leaves one intact copy.
         for block in reversed(self._copies) if self._read(self._copies[0]) else self._copies:
             self._card.write(block.offset, encode_environment(variables, block.size))

@@ -68,8 +68,8 @@ class Gate:
     async def why_unreadable(self, firmware: Firmware | None, running: Firmware) -> str | None:
         """Return why `firmware` could not read the store's data, or None if no obstacle is known.
 
-        If the store does not respond, the result is None, so that a broken store can be repaired by an update. At
-        worst, the board tries the version and falls back.
+        Also returns None if the store does not respond, so that an update can repair a broken store. If `firmware` then
+        cannot read the data, its trial fails and the board falls back.
         """
         if firmware is None or firmware.feature_level >= running.feature_level:
             return None

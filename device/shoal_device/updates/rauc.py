@@ -76,7 +76,7 @@ class RaucEngine:
                     (result,) = bus.recv_until_filtered(signals, timeout=1).body
                 except TimeoutError:
                     _call(bus, Properties(_INSTALLER).get("Operation"))  # fails if RAUC has ended
-                    # RAUC's own progress does not advance while an image is copied, which is most of the time.
+                    # Count the bytes written, because RAUC's own progress stalls while it copies an image.
                     progress(min(99, 100 * (self._written(slot) - before) // total))
                     continue
                 if result != 0:

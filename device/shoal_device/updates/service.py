@@ -29,7 +29,7 @@ from shoal_device.uploads import Uploads, require_space
 
 _TIMEOUT_MS: Final = 15_000
 _NO_CHECK_TIME: Final = 0x200000
-"""OpenSSL's flag to ignore validity dates. It is repeated from shoal.security.identity to avoid `cryptography`."""
+"""OpenSSL's flag to ignore validity dates. Importing it from shoal.security.identity would load `cryptography`."""
 BUNDLE_BYTES: Final = 352 * MIB
 """The maximum size of a bundle: the size of a slot, plus a tenth for checksums."""
 

@@ -156,7 +156,7 @@ class Updater:
             await self._confirm()
             return
         if system.store_ready and await self._why_unreadable(self.status().previous):
-            await self._confirm()  # the previous version can no longer read the data
+            await self._confirm()  # no way back: the previous version cannot read the data
             return
         self._waiting_for = (
             objection.reason if objection else f"The store has to keep working for {STEADY_S} s."
@@ -185,7 +185,7 @@ class Updater:
     async def _fall_back(self, objection: Objection) -> None:
         try:
             await asyncio.to_thread(self._steps.give_up, objection)
-        finally:  # restart even if saving fails, as the new version may cause that failure
+        finally:  # restart even if `give_up` fails, since the new version may be the cause
             await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:

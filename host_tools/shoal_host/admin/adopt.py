@@ -91,8 +91,8 @@ async def _require_no_member(node: Node, target: Target) -> None:
     down = [member["id"] for member in view["members"] if not member["alive"]]
     if view["cluster_id"] == info["cluster_id"] and name in down:
         raise InvalidRequest(
-            f"this is the data of {name}, a member of {view['cluster_id']} that is down: start that node on this "
-            f"directory. To retire it, run `shoal cluster remove {name}` and then adopt",
+            f"this is the data of {name}, a member of {view['cluster_id']} that is down: start {name} with this "
+            f"directory. To retire the member instead, run `shoal cluster remove {name}` and repeat this command",
             pointer="--adopt",
         )
 
@@ -109,8 +109,8 @@ def _require_free(taken: Sequence[str]) -> None:
     if taken:
         named = ", ".join(taken[:TAKEN_SHOWN]) + (", ..." if len(taken) > TAKEN_SHOWN else "")
         raise AlreadyExists(
-            f"the cluster has {len(taken)} streams with different events: {named}. Nothing was written. "
-            "Delete these streams on one of the two sides, or leave the directory as it is and inspect it with "
+            f"the cluster already has {len(taken)} streams with different events: {named}. Nothing was written. "
+            "Delete them locally or in the cluster, or leave the directory as it is and inspect it with "
             "`shoal db`",
             streams=list(taken),
         )
@@ -203,7 +203,7 @@ class _StoreCopy:
                     raise
                 self._takes_times = False
                 note(
-                    "the cluster is at feature level 1, which cannot keep the events' times: they get the current time"
+                    "the cluster is at feature level 1, which cannot keep timestamps: the copies get the current time"
                 )
             else:
                 return
@@ -212,7 +212,7 @@ class _StoreCopy:
     async def _copy_snapshots(self, stream: str) -> int:
         """Copy the snapshots that the cluster lacks, and return their number.
 
-        A snapshot that the cluster already has at the same version is newer, and is kept.
+        If both sides have a snapshot at the same version, the cluster's is newer and is kept.
         """
         found = await self._local.snapshots.list(stream, consistency="local")
         there = {snapshot.version for snapshot in await self._remote.snapshots.list(stream)}

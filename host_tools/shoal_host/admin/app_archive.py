@@ -23,7 +23,7 @@ def require_program(directory: Path) -> None:
     """Raises Failure if the directory contains no program that a board can start."""
     run = directory / "run"
     if run.is_file() and not run.stat().st_mode & stat.S_IXUSR:
-        raise Failure(f"{run} is not executable: chmod +x {run}", USAGE)
+        raise Failure(f"{run} is not executable: run `chmod +x {run}`", USAGE)
     if not run.is_file() and not (directory / "main.py").is_file():
         raise Failure(f"{directory} needs a file main.py, or an executable file named run", USAGE)
 

@@ -108,10 +108,10 @@ class ClusterClient:
         return not self._tls or url.startswith("https:")
 
     async def change(self, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
-        """Ask the leader to change the cluster, and return its view afterwards. Raises ShoalError.
+        """Ask the leader to change the cluster, and return the leader's view afterwards. Raises ShoalError.
 
-        If the outcome is unknown, poll until `done` returns True for a leader's view. An unknown outcome is normal when
-        the leader removes itself.
+        If the request's outcome is unknown, as is normal when the leader removes itself, poll until `done` returns True
+        for a leader's view.
         """
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         try:
@@ -134,7 +134,7 @@ class ClusterClient:
         except NotFound as error:
             raise Unavailable(
                 "the leader runs an earlier release, which does not support feature levels: update every node, then "
-                "confirm"
+                "run this command again"
             ) from error
         return msgspec.json.decode(level, type=dict[str, Any])
 
@@ -228,5 +228,5 @@ def views(asked: Sequence[Asked]) -> list[View]:
 
 def _base(url: str) -> str:
     if not is_node_url(url):
-        raise ConfigError("--url", f"{url!r} is not a node's address, such as http://board-1:4589")
+        raise ConfigError("--url", f"{url!r} is not a node's address: use a URL such as http://board-1:4589")
     return url.rstrip("/")
