@@ -58,7 +58,7 @@ class EventTable:
             self._columns.update(dict.fromkeys(row))
             if len(self._columns) > COLUMNS:
                 raise InvalidRequest(
-                    f"the events have more than {COLUMNS:,} different fields, which no table can show: use --json"
+                    f"the events have more than {COLUMNS:,} different fields, which is too many for a table: use --json"
                 )
             self._rows.write(_encode(row) + b"\n")
 

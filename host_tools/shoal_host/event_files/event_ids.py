@@ -51,8 +51,8 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
 class RowIds:
     """Derives each row's event id from its stream, time and content, and the number of equal rows before it.
 
-    Earlier releases took the ids from `with_chained_ids`. A row that is already stored under such an id keeps that id.
-    To find these rows, the stream is read once over the time range of the file.
+    Earlier releases took the ids from `with_chained_ids`. A row that is already stored under a chained id keeps it.
+    To find the rows with chained ids, the stream is read once over the time range of the file.
 
     Equal rows may be anywhere in a file, so they are counted in a temporary SQLite database, which spills to disk.
     """

@@ -26,7 +26,7 @@ _REST_OF_TEXT: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
 _BLANK: Final = re.compile(rb"\s*")
 _TABLE: Final = re.compile(rb"[^\[{]*[,;\t][^\[{]*")
 """Matches a line that looks like a CSV or TSV header rather than a JSON object or array."""
-_ONE_ARRAY: Final = "--format jsonl reads each line as one value, also where it is an array"
+_ONE_ARRAY: Final = "--format jsonl reads each line as one value, even if the line is an array"
 
 
 class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
@@ -168,7 +168,7 @@ class _Array:
             self._skip_blank()
             raise InvalidRequest(f"line {self._line} continues after the end of the array; {_ONE_ARRAY}")
         if len(self._held) - self._start > LINE_BYTES:
-            raise InvalidRequest(f"line {self._line} begins a value that is larger than any event may be")
+            raise InvalidRequest(f"line {self._line} begins a value that is too large for an event")
 
     def _next_mark(self) -> bytes:
         """Consume and return the next bracket or comma outside a string, or return b"" if none is buffered."""

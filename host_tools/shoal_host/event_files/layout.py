@@ -176,7 +176,7 @@ def _best(sample: list[str], form: TableForm) -> _Header | None:
     best = None
     for header in _headers(sample, form):
         if best is not None and header.names == best.names:
-            break  # this row repeats the header, so the rows in between are data
+            break  # this row repeats the header, so the rows since the header are data
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
             continue  # this candidate's separator is just a character inside a cell
         if header.fits_all and (header.fitting or best is None or form.literal_names):

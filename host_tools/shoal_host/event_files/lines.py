@@ -63,7 +63,7 @@ class Lines:
         if zeros:
             text = cut.replace(b"\0", b"").decode(errors="replace").strip()
             also = f", and the incomplete {shown(text)} before them" if text else ""
-            self.warn(f"left out zero bytes in line {self.number}, as a power cut leaves them{also}")
+            self.warn(f"left out zero bytes in line {self.number} (typical of a power cut){also}")
         if self.growing and not self.has_end and line.strip():
             self.warn(f"held back line {self.number} until it has a line end")
             return b""

@@ -17,8 +17,8 @@ class Record(NamedTuple):
     """An event to import, and the number of the line on which it begins.
 
     `is_units` marks a row of units, which is not stored. Earlier releases stored such rows, so the ids of later events
-    still depend on them. `misread` is set if earlier releases parsed the row's time incorrectly. It is the event as
-    they stored it, and serves to recognise a row that is already imported.
+    still depend on the row. `misread` is set if earlier releases parsed the row's time incorrectly. It is the event
+    with the wrong time, and serves to recognise a row that is already imported.
     """
 
     line: int

@@ -197,7 +197,7 @@ class _Table:
         self._check_time_is_whole(time_format, layout.first_row)
         if self.times and OCCURRED_AT in _members(common.metadata):
             raise InvalidRequest(
-                f"the metadata have {OCCURRED_AT}, which the column {self.named(self.times)} gives"
+                f"the metadata have {OCCURRED_AT}, which conflicts with the column {self.named(self.times)}"
             )
         headings = [fitted(row, self.names) for row in (self.names, *layout.unit_rows)]
         heading = " ; ".join(row[at] for row in headings for at in self.times)
@@ -215,7 +215,7 @@ class _Table:
         twice = next((name for name, count in Counter(self.names).items() if name and count > 1), None)
         if twice is not None:
             raise InvalidRequest(
-                f"line {self._line} has the column name {shown(twice)} twice: give each its own"
+                f"line {self._line} has the column name {shown(twice)} twice: rename one of the columns"
             )
 
     def event(self, row: _Row) -> tuple[NewEvent, datetime]:
@@ -334,7 +334,7 @@ class _Table:
             else:
                 continue
             raise InvalidRequest(
-                f"column {shown(name)} seems to hold {part}, which the times would lose: name it with another "
+                f"column {shown(name)} seems to hold {part}, which the times would lose: pass it as another "
                 f"--time-column, and give a --time-format that ends in '{directives}'. If it holds something else, "
                 "rename it and move it away from the time columns"
             )
@@ -345,11 +345,11 @@ class _Table:
         if not found:
             there = ", ".join(map(shown, self.names))
             raise InvalidRequest(
-                f"line {self._line} has no column {shown(pattern)}, but {there:.500}: name one of them"
+                f"line {self._line} has no column {shown(pattern)}, but {there:.500}: pass one of these columns"
             )
         if not wildcards and len({self.names[at] for at in found}) > 1:
             raise InvalidRequest(
-                f"line {self._line} has the columns {self.named(found)}: write {shown(pattern)} as one of them"
+                f"line {self._line} has the columns {self.named(found)}: write {shown(pattern)} exactly as one of them"
             )
         return found
 

@@ -23,7 +23,7 @@ UNIX_UNITS: Final = {"seconds": 1, "milliseconds": 10**3, "microseconds": 10**6,
 _UNIX_SECONDS: Final = range(10**8, 10**10)
 """The accepted Unix times in seconds, from 1973 to 2286.
 
-A number falls in this range for at most one unit, so a wrong unit is detected.
+A number falls in this range under at most one unit (such as seconds or milliseconds), so a wrong unit is detected.
 """
 _UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
 _ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*", re.ASCII)
@@ -116,7 +116,7 @@ def checked_format(form: str) -> str:
     try:
         read = datetime.strptime(evening.strftime(form), form).replace(tzinfo=UTC)
     except (ValueError, re.error) as error:
-        raise ValueError(f"cannot be read back: {error}") from error
+        raise ValueError(f"cannot be read back as a time: {error}") from error
     if read.date() != evening.date():
         lost = "the year" if (read.month, read.day) == (evening.month, evening.day) else "the date"
         raise ValueError(
@@ -163,8 +163,8 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
         first, second = _offsets(when, local)
         if first < second:
             raise ValueError(
-                f"never came in {local}, where clocks skipped that hour: if the logger's clock is never changed, name "
-                f"its offset, as in --time-zone={when.replace(tzinfo=local):%z}"
+                f"never came in {local}, where clocks skipped that hour: if the logger's clock is never changed, "
+                f"pass its offset, as in --time-zone={when.replace(tzinfo=local):%z}"
             )
         return when.replace(tzinfo=local)
 
@@ -216,7 +216,7 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
         raise ValueError(f"may be a Unix time: name its unit, as in --time-format {unit}")
     if re.fullmatch(r"\d\d?:\d\d[\d:.]*( ?[AaPp][Mm])?|\d{1,4}[-./]\d\d?[-./]\d{1,4}", text):
         raise ValueError(
-            "is not a time with its date: if these have a column each, name both, as in --time-column Date "
+            "is not a time with a date: if date and time are separate columns, pass both, as in --time-column Date "
             "--time-column Time; for whole days, say how they are written, as in --time-format '%Y-%m-%d'"
         )
     raise ValueError(

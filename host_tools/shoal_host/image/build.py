@@ -55,7 +55,9 @@ def build_image(
     """
     require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage", "openssl")
     if overlay is not None and (overlay / KEYRING_FILE).exists():
-        raise Failure(f"remove {overlay / KEYRING_FILE}: --keys says what an image trusts", USAGE)
+        raise Failure(
+            f"remove {overlay / KEYRING_FILE}: use --keys to set the keys that an image trusts", USAGE
+        )
     output.parent.mkdir(parents=True, exist_ok=True)
     cache = cache.resolve()
     with locked(cache), TemporaryDirectory(dir=cache, prefix="build-") as temporary:

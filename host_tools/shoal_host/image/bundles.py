@@ -24,7 +24,7 @@ def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:
 def make_bundle(image: Path, keys: Path, output: Path) -> None:
     """Write the update bundle for `image`, signed with `keys`.
 
-    Raises Failure or OSError. It is a Failure if the image does not trust `keys`.
+    Raises Failure or OSError. Failure is also raised if the image does not trust `keys`.
     """
     require("rauc", "mksquashfs")
     manifest = read_manifest(card_layout(), image)
@@ -32,7 +32,7 @@ def make_bundle(image: Path, keys: Path, output: Path) -> None:
         raise Failure(
             f"{image} trusts {describe_keyring(manifest.keyring)}, so a board that runs it would refuse further "
             f"updates signed with {keys}. Use the same --keys for building and bundling. To move boards to other "
-            "keys, sign that bundle again with their present keys: `shoal image sign`",
+            "keys, then use `shoal image sign` to re-sign the bundle with the keys that the boards trust now",
             USAGE,
         )
     with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
@@ -56,7 +56,7 @@ def sign_bundle(bundle: Path, keys: Path, output: Path) -> None:
         packed = _pack(content, described, keys)
         if read_bundle(packed).images != described.images:
             raise Failure(
-                f"{bundle} has other images than its manifest says: run `shoal image bundle`", DAMAGED
+                f"{bundle} contains images that do not match its manifest: run `shoal image bundle`", DAMAGED
             )
         packed.replace(output)
 
@@ -83,7 +83,7 @@ def check_signature(bundle: Path, keyring: str) -> None:
             run("rauc", "info", f"--keyring={file}", bundle.absolute())
         except Failure as error:
             raise Failure(
-                f"{bundle} has no valid signature of {describe_keyring(keyring)}. Name its keys with --keys, or sign "
+                f"{bundle} has no valid signature from {describe_keyring(keyring)}. Pass its keys with --keys, or sign "
                 f"it again if the keys were rotated since ({error.detail})",
                 DENIED,
             ) from error

@@ -93,7 +93,7 @@ def read_manifest(layout: Layout, image: Path) -> ImageManifest:
         partition = layout.partitions.get(extent.partition)
         if partition is None or extent.offset != partition.offset or not 0 < extent.size <= partition.size:
             raise Failure(
-                f"{image} has another layout than this release of shoal knows: build it again", USAGE
+                f"{image} has a layout that this release of shoal does not support: build it again", USAGE
             )
     return manifest
 
@@ -103,7 +103,7 @@ def read_extent(image: Path, extent: Extent) -> bytes:
     content = CardFile(image).read(extent.offset, extent.size)
     if hashlib.sha256(content).hexdigest() != extent.sha256:
         raise Failure(
-            f"the partition {extent.partition} of {image} is not as it was built: build or copy the image again",
+            f"the partition {extent.partition} of {image} does not match its checksum: build or copy the image again",
             DAMAGED,
         )
     return content
@@ -119,6 +119,6 @@ def _extent(layout: Layout, name: str, content: Path) -> Extent:
     partition, size = layout.partitions[name], content.stat().st_size
     if size > partition.size:
         raise Failure(
-            f"{name} needs {size / MIB:.0f} MiB, and its partition has {partition.size_mib}: add fewer files"
+            f"{name} needs {size / MIB:.0f} MiB, but its partition has {partition.size_mib} MiB: add fewer files"
         )
     return Extent(name, partition.offset, size, sha256_of(content))

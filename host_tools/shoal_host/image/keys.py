@@ -41,7 +41,7 @@ def create_keys(directory: Path) -> None:
     with locked(directory):
         if any(directory.iterdir()):
             raise Failure(
-                f"{directory} is not empty: name a new directory. `shoal keys rotate` replaces keys", CONFLICT
+                f"{directory} is not empty: pass a new directory. `shoal keys rotate` replaces keys", CONFLICT
             )
         _create(directory, development=False)
 
@@ -75,7 +75,7 @@ def read_certificates(directory: Path) -> Certificates:
     """Read the certificates in a key directory. Raises Failure, OSError."""
     file = directory / CERTIFICATES_FILE
     if not file.exists():
-        raise Failure(f"{file} does not exist: name a directory that `shoal keys init` has made", USAGE)
+        raise Failure(f"{file} does not exist: pass a directory created by `shoal keys init`", USAGE)
     try:
         found = msgspec.json.decode(file.read_bytes(), type=Certificates)
         for pem in (found.root, found.intermediate, found.release, *found.chain, *found.root_chain):

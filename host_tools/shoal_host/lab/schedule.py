@@ -84,7 +84,7 @@ def plan(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) -> list[E
     shortest = (seconds - _BEFORE_S) / len(kinds)
     if shortest < 3.0:
         needed = (3.0 * len(kinds) + _BEFORE_S) / 60
-        raise ConfigError("--minutes", f"{len(kinds)} kinds of faults need at least {needed:.2g}")
+        raise ConfigError("--minutes", f"{len(kinds)} kinds of faults need at least {needed:.2g} minutes")
     episodes: list[Episode] = []
     bag: list[Kind] = []
     begin_s = _BEFORE_S

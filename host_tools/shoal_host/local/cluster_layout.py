@@ -109,7 +109,7 @@ def issue_identities(directory: Path, node_ids: Sequence[str]) -> dict[str, Path
     existing = [node_id for node_id, place in places.items() if (place / CERTIFICATE_FILE).exists()]
     if existing and len(existing) < len(places):
         raise ConfigError(
-            "--nodes", f"{directory} has certificates for {len(existing)} nodes: start that many"
+            "--nodes", f"{directory} has certificates for {len(existing)} nodes: start that many nodes"
         )
     if not existing:
         authority = make_ca(f"local-{secrets.token_hex(4)}")

@@ -29,7 +29,7 @@ def require_board(data_dir: Path) -> None:
     """Raise NotFound if no node was ever started on `data_dir`, or ConfigError if it contains several nodes."""
     refuse_cluster(data_dir)
     if not has_board(data_dir):
-        raise NotFound(f"no node has been started on {data_dir}; name another with --data-dir")
+        raise NotFound(f"no node has been started on {data_dir}; pass another directory with --data-dir")
 
 
 def database_file(data_dir: Path, store: str) -> Path:
@@ -42,7 +42,7 @@ def database_file(data_dir: Path, store: str) -> Path:
             if files
             else "stores may be configured with their own directories"
         )
-        raise NotFound(f"{data_dir} has no database of a store {store!r}: {hint}")
+        raise NotFound(f"{data_dir} has no database for the store {store!r}: {hint}")
     return files[store]
 
 

@@ -85,7 +85,7 @@ def require_free(listen: str, choose: str = "--listen {}") -> None:
 
 def _unusable(listen: str, port: int, error: OSError, choose: str) -> str:
     if error.errno != errno.EADDRINUSE:
-        return f"{listen} cannot be listened on: {error.strerror or error}"
+        return f"cannot listen on {listen}: {error.strerror or error}"
     other = f"{listen.rpartition(':')[0]}:{port + 1 if port < 65_535 else port - 1}"
     return f"port {port} is taken, perhaps by another node: stop it, or choose another with {choose.format(other)}"
 
@@ -93,7 +93,9 @@ def _unusable(listen: str, port: int, error: OSError, choose: str) -> str:
 def require_unused(data_dir: Path) -> None:
     """Raise ConfigError if a `shoald` is running on `data_dir`. Call this before modifying the directory."""
     if in_use(data_dir):
-        raise ConfigError("--data-dir", f"{data_dir} is in use by another shoald: stop it, or choose another")
+        raise ConfigError(
+            "--data-dir", f"{data_dir} is in use by another shoald: stop it, or choose another directory"
+        )
 
 
 def url_of(listen: str) -> str:

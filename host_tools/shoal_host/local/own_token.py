@@ -48,7 +48,7 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Create a token if the node requires one and `text` is not valid there.
+        """Create a token if the node requires tokens and would not accept `text`.
 
         A token that the user supplied is never replaced.
         """

@@ -68,7 +68,8 @@ def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | No
         ca = _certificate(ca_file) if ca_file else settings.ca
         if ca is None:
             raise Failure(
-                "a device has no certificate authorities of its own: name one with --ca-file", USAGE
+                "a device has no built-in certificate authorities: pass the CA certificate with --ca-file",
+                USAGE,
             )
     discovery = settings.discovery
     if has_loopback(urls):
@@ -82,14 +83,16 @@ def _certificate(ca_file: Path) -> str:
     try:
         found = load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
     except ValueError as error:
-        raise Failure(f"{ca_file} contains no certificate: name a PEM file", USAGE) from error
+        raise Failure(f"{ca_file} contains no certificate: pass a PEM file", USAGE) from error
     usable = [each for each in found if isinstance(each.public_key(), EllipticCurvePublicKey | RSAPublicKey)]
     if not usable:
         raise Failure(
             f"MicroPython cannot use the kind of key in {ca_file}: give the node an ECDSA or RSA certificate "
-            "in http.tls_cert, and name its authority with --ca-file",
+            "in http.tls_cert, and pass its CA certificate with --ca-file",
             USAGE,
         )
     if len(usable) > 1:
-        raise Failure(f"{ca_file} has several authorities: name a file with only that of the nodes", USAGE)
+        raise Failure(
+            f"{ca_file} contains several authorities: pass a file with only the nodes' CA certificate", USAGE
+        )
     return b64encode(usable[0].public_bytes(Encoding.DER)).decode()

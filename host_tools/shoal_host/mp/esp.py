@@ -41,7 +41,9 @@ def chip_of(firmware: bytes) -> Chip:
     chip = CHIPS.get(int.from_bytes(firmware[12:14], "little"))
     if chip is None:
         known = ", ".join(chip.name for chip in CHIPS.values())
-        raise Failure(f"the firmware is for none of {known}: write it with esptool itself", USAGE)
+        raise Failure(
+            f"the firmware is not for a supported chip ({known}): write it with esptool itself", USAGE
+        )
     if not firmware.startswith(_PARTITION_MAGIC, _PARTITION_TABLE_OFFSET - chip.offset):
         raise Failure("the firmware has no partition table: download the .bin file, not the .app-bin", USAGE)
     return chip

@@ -62,7 +62,7 @@ def build_image(files: Mapping[str, bytes], geometry: Geometry) -> bytes:
 def as_uf2(image: bytes, geometry: Geometry) -> bytes:
     """Return `image` in the UF2 format for a Pico's USB drive. Raises Failure for other boards."""
     if geometry.uf2_family is None:
-        raise Failure("this board takes no UF2 files: let the name of the image end in .bin", USAGE)
+        raise Failure("this board takes no UF2 files: use an image name that ends in .bin", USAGE)
     return uf2.encode(image, _RP2_FLASH_ADDRESS + geometry.offset, geometry.uf2_family)
 
 
@@ -99,4 +99,4 @@ def _file_system(image: Path) -> bytes:
     for offset in range(0, len(content), BLOCK_BYTES):
         if content.startswith(b"littlefs", offset + 8):
             return content[offset:]
-    raise Failure(f"{image} contains no littlefs file system: name a raw copy of the device's flash", USAGE)
+    raise Failure(f"{image} contains no littlefs file system: pass a raw copy of the device's flash", USAGE)

@@ -35,7 +35,7 @@ def publish_release(
     if devices and not (directory / KEY_FILE).exists():
         raise Failure(
             f"{directory} has no {KEY_FILE}, and the devices would refuse a new key: "
-            "name the --mp-dir with which they were provisioned",
+            "pass the --mp-dir with which they were provisioned",
             USAGE,
         )
     key = release_key(directory)

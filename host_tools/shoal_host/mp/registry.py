@@ -88,7 +88,7 @@ def _request(target: Target, method: str, path: str, body: bytes | None = None) 
 
 def _other_key(directory: Path, name: str) -> Failure:
     return Failure(
-        f"{name} is registered, but its key is not in {directory}: name the right --mp-dir, "
+        f"{name} is registered, but its key is not in {directory}: pass the right --mp-dir, "
         f"or run `shoal mp revoke {name}` and provision and deploy it again",
         CONFLICT,
     )

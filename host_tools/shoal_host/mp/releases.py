@@ -101,7 +101,7 @@ def signed_release(
     """Return the signed request body that publishes a release. Raises Failure if the application is too large."""
     if (size := sum(map(len, files.values()))) > _MAX_FILES_BYTES:
         raise Failure(
-            f"the files have {size:,} bytes, and a release holds {_MAX_FILES_BYTES:,}: remove some", USAGE
+            f"the files are too large ({size:,} bytes, limit {_MAX_FILES_BYTES:,}): remove some", USAGE
         )
     fields = {
         "v": version,

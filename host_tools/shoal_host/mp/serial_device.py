@@ -41,7 +41,9 @@ def check_port(port: Path) -> None:
     if not port.is_char_device():
         raise Failure(f"{port} is not a serial port: `shoal mp list` shows the connected ones", USAGE)
     if not os.access(port, os.R_OK | os.W_OK):
-        raise Failure(f"you may not open {port}: join the group {port.group()}, and log in again")
+        raise Failure(
+            f"you have no permission to open {port}: join the group {port.group()}, and log in again"
+        )
 
 
 @contextmanager

@@ -108,7 +108,7 @@ def load_settings(directory: Path, name: str) -> Settings:
     path = settings_path(directory, name)
     if not path.exists():
         raise Failure(
-            f"{directory} has no device {name}: run `shoal mp provision {name}`, or name another --mp-dir",
+            f"{directory} has no device {name}: run `shoal mp provision {name}`, or pass another --mp-dir",
             NOT_FOUND,
         )
     try:
@@ -119,7 +119,7 @@ def load_settings(directory: Path, name: str) -> Settings:
         ) from error
     if settings.name != name:
         raise Failure(
-            f"{path} belongs to {settings.name}: remove it, and provision each device by itself", USAGE
+            f"{path} belongs to {settings.name}: remove it, and provision each device separately", USAGE
         )
     return settings
 

@@ -80,6 +80,6 @@ def _board_id(drive: Path) -> str:
     if info.is_file() and (found := re.search(r"Board-ID: *(\S+)", info.read_text("ascii", "replace"))):
         return found[1]
     raise Failure(
-        f"{drive} is not a board's drive: hold BOOTSEL while you plug the board in, and name the drive that appears",
+        f"{drive} is not a board's drive: hold BOOTSEL while you plug the board in, and pass the drive that appears",
         USAGE,
     )

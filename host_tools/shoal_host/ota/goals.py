@@ -22,7 +22,7 @@ class Goal:
         self.back_to = back_to
         self.force = force
         if bool(bundles) == bool(back_to) or len(self._bundles) < len(bundles):
-            raise Failure("name either one bundle for each kind of board, or a version with --back-to", USAGE)
+            raise Failure("pass either one bundle for each kind of board, or a version with --back-to", USAGE)
 
     def __str__(self) -> str:
         if self.back_to:

@@ -106,4 +106,4 @@ async def interrupt(store: Store, state: Literal["paused", "aborted"]) -> Plan:
         except WrongExpectedVersion:
             continue
         return plan
-    raise Failure("the plan keeps changing: try again", CONFLICT)
+    raise Failure("another command keeps changing the rollout's plan: try again", CONFLICT)

@@ -32,7 +32,7 @@ from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15
-"""The deadline for sending a restart request after recording it in the plan. A later request is not sent."""
+"""The deadline for sending a restart request after recording it in the plan. A late request is dropped."""
 TAKE_OVER_S: Final = 3 * REQUEST_S
 """How long a process that takes over a rollout waits for a restart that the previous process recorded."""
 
@@ -145,13 +145,15 @@ class _Rollout:
         try:
             step = next_step(found.members, outdated, installed, allow_outage=self.allow_outage)
         except ValueError as error:
-            raise Failure(f"{error}: add a voter, or accept that with --allow-outage", UNAVAILABLE) from error
+            raise Failure(
+                f"{error}: add a voter, or accept the outage with --allow-outage", UNAVAILABLE
+            ) from error
         return step, tuple(in_order(found.members, outdated))
 
     async def _step(self, found: Survey) -> None:
         if not found.devices:
             raise Failure(
-                "no member runs shoal's firmware image: upgrade them as docs/upgrading.md describes"
+                "no member runs shoal's firmware image: upgrade the members as docs/upgrading.md describes"
             )
         step, remaining = self._decide(found)
         if not remaining and not self.plan.remaining:

@@ -83,8 +83,8 @@ def usual_store_url(repair_url: str) -> str:
     parts = urlsplit(repair_url)
     if parts.port != REPAIR_PORT:
         raise Failure(
-            f"{repair_url} is a repair port, which closes when the store works: add the board's usual address with "
-            "--store-url",
+            f"{repair_url} is a repair port, which closes once the store works again: pass the board's usual "
+            "address with --store-url",
             USAGE,
         )
     return f"{parts.scheme}://{join_address(parts.hostname or '', urlsplit(DEFAULT_URL).port or 0)}"

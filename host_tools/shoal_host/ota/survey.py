@@ -42,7 +42,7 @@ async def survey(cluster: ClusterClient) -> Survey:
     asked = await cluster.ask_all()
     own = {view["node_id"]: view for view in views(asked)}
     if len({view["cluster_id"] for view in own.values()}) > 1:
-        raise Failure("these boards are not one cluster: name the boards of only one with --url")
+        raise Failure("these boards are not one cluster: pass only the boards of a single cluster with --url")
     urls = {each.view["node_id"]: each.url for each in asked if each.view is not None}
     responses = await asyncio.gather(*(device_status(cluster, url) for url in urls.values()))
     states = dict(zip(urls, responses, strict=True))
@@ -113,7 +113,7 @@ async def prepare_restart(cluster: ClusterClient) -> None:
         except Unavailable as error:
             why = str(error)
     raise Failure(
-        f"the board was not restarted, because the cluster might lose its quorum ({why}). Repeat the command when "
-        "that is repaired, or with --allow-outage",
+        f"the board was not restarted, because the cluster might lose its quorum ({why}). Fix that and try again, "
+        "or run the command with --allow-outage",
         UNAVAILABLE,
     )

@@ -36,7 +36,7 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
         with allowing_shares():
             sync_directory(path.parent)
     except BaseException as error:
-        # Remove the file even if it was already renamed to `path`, because a retry refuses an existing file.
+        # Remove the file even if it was already renamed to `path`. Otherwise a retry would fail, as `path` exists.
         with suppress(OSError):  # do not mask the original error
             part.unlink()
         if isinstance(error, OSError):
@@ -57,6 +57,6 @@ def make_private(path: Path, mode: int) -> None:
         path.chmod(mode)
     if path.stat().st_mode & 0o077:
         note(
-            f"warning: {one_line(str(path))} may get private keys, but its file system does not restrict who can read "
+            f"warning: {one_line(str(path))} may hold private keys, but its file system does not restrict who can read "
             "it. Keep that disk or share private."
         )

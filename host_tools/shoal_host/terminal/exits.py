@@ -53,13 +53,16 @@ _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
 )
 
 _ADVICE: Final[tuple[tuple[type[errors.ShoalError], str], ...]] = (
-    (errors.Unreachable, "start a node with `shoal up`, or name one with --url"),
+    (errors.Unreachable, "start a node with `shoal up`, or pass a node's address with --url"),
     (errors.TooBusy, "try again in a moment"),
     (errors.DiskFull, "free some space on the node's disk; reading still works"),
     (errors.Unauthorized, "give a token with --token-file or SHOAL_TOKEN"),
     (errors.Forbidden, "use a token with a higher role, or one for this stream"),
     (errors.StreamNotFound, "`shoal streams` lists the streams"),
-    (errors.WrongExpectedVersion, "read the stream, decide again, append with the version it has"),
+    (
+        errors.WrongExpectedVersion,
+        "read the stream, decide again, and append with the stream's current version",
+    ),
 )
 
 

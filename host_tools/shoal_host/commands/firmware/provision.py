@@ -30,9 +30,9 @@ _FILE = click.Path(exists=True, dir_okay=False, readable=False, path_type=Path)
 )
 @click.argument("card", type=_FILE)
 @click.argument("file", type=_FILE, required=False)
-@click.option("--node-id", metavar="NAME", help="The board's name; by default the one that the card has.")
+@click.option("--node-id", metavar="NAME", help="The board's name; by default the name already on the card.")
 @click.option("--time-zone", metavar="ZONE", help="The board's time zone, such as Europe/Berlin.")
-@click.option("--ssh-key", type=_FILE, help="A file with a public key that may log in as root.")
+@click.option("--ssh-key", type=_FILE, help="A file with a public key for logging in as root.")
 @ca_dir_option
 @json_option
 def provision(
@@ -93,7 +93,7 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
                 USAGE,
             )
         if not has_file and (previous.wifi or previous.static):
-            raise Failure("the board would lose its network settings: name its provisioning file", USAGE)
+            raise Failure("the board would lose its network settings: pass its provisioning file", USAGE)
         node_id = previous.node_id
     if node_id is None:
         raise Failure("the settings on this card are damaged: give the board's name with --node-id", DAMAGED)

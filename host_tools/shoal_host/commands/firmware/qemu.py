@@ -38,14 +38,18 @@ def qemu() -> None:
     help="The image for new cards; by default build/BOARD.img.",
 )
 @click.option(
-    "--nodes", type=click.IntRange(1, 7), default=1, show_default=True, help="Boards; several form a cluster."
+    "--nodes",
+    type=click.IntRange(1, 7),
+    default=1,
+    show_default=True,
+    help="Number of boards; several form a cluster.",
 )
 @click.option(
     "--port",
     type=click.IntRange(1024, 65000),
     default=_HTTP_PORT,
     show_default=True,
-    help=f"The first board's port on 127.0.0.1. Each further board's is higher by {_PORT_STEP}.",
+    help=f"The first board's port on 127.0.0.1. The port increases by {_PORT_STEP} for each further board.",
 )
 @click.option(
     "--cards-dir",
@@ -80,7 +84,7 @@ def _require_free(port: int) -> None:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:
         raise Failure(
-            f"port {port} is in use: stop what uses it, or choose another with --port", USAGE
+            f"port {port} is in use: stop the program that uses it, or choose another with --port", USAGE
         ) from error
 
 
@@ -89,7 +93,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
     if existing := sorted(directory.glob("board-?.img")):
         if existing != cards or not (directory / TOKEN_FILE).exists():
             raise Failure(
-                f"{directory} does not hold {len(cards)} cards and their token: name another --cards-dir, or remove it",
+                f"{directory} does not contain {len(cards)} cards and a token: pass another --cards-dir, or remove it",
                 USAGE,
             )
         print_status(
@@ -107,7 +111,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
         read_extent(image, extent)
     directory.mkdir(parents=True, exist_ok=True)
     make_cards(image, cards)
-    print_status(one_line(f"Booting new cards in {directory}. That takes up to a minute for each."))
+    print_status(one_line(f"Booting new cards in {directory}. This takes up to a minute per card."))
 
 
 def _follow(machines: dict[str, Machine], export: str) -> None:

@@ -42,7 +42,7 @@ Examples:
 @click.option(
     "--rename",
     is_flag=True,
-    help="Accept a device with another name. What is in its log is then sent as NAME.",
+    help="Accept a device with another name. Its logged events are then sent as coming from NAME.",
 )
 @mp_dir_option
 @json_option
@@ -58,7 +58,7 @@ def deploy(
 ) -> None:
     """Copy the client, settings and application to a device.
 
-    The application in APP_DIR goes into the idle slot, and the device switches to it when every file is verified. The
+    The application in APP_DIR goes into the idle slot, which becomes active once every file is verified. The
     log and a rotated key stay as they are. Files are compiled if the MicroPython on --port can load them.
     """
     settings = load_settings(mp_dir, name)
@@ -78,7 +78,7 @@ def deploy(
             slot = deploy_to(files, settings, program, step, rename=rename)
             files.write(".gitignore", b"*\n")  # the folder contains the device's secret key
         else:
-            raise click.UsageError("give either --port, which `shoal mp list` shows, or --folder")
+            raise click.UsageError("pass either --port (see `shoal mp list`) or --folder")
     if as_json:
         print_json({"name": name, "slot": slot, "compiled": compiled, "retries": retries})
         return
@@ -92,7 +92,7 @@ def deploy(
 def _check_folder(folder: Path, mp_dir: Path) -> None:
     foreign = any(folder.glob("*")) and not (folder / SETTINGS_FILE).exists()
     if foreign or folder.resolve().is_relative_to((mp_dir / "devices").resolve()):
-        raise Failure(f"{folder} has other files, which might be overwritten: name a new directory", USAGE)
+        raise Failure(f"{folder} has other files, which might be overwritten: pass a new directory", USAGE)
 
 
 @click.command(

@@ -39,7 +39,7 @@ def flash(
     """Install MicroPython on an ESP32 or a Pico.
 
     FIRMWARE is the file for your board from https://micropython.org/download. A .bin file for an ESP32 needs --port and
-    the extra `esp`. A .uf2 file needs --drive, which appears if you hold BOOTSEL while you plug the board in.
+    shoal's `esp` extra. A .uf2 file needs --drive: hold BOOTSEL while you plug the board in, and its drive appears.
     """
     content = _read_firmware(firmware)
     digest = hashlib.sha256(content).hexdigest()

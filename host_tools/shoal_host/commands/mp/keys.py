@@ -53,14 +53,14 @@ Examples:
     "streams",
     multiple=True,
     metavar="PATTERN",
-    help="Further streams that it may write; repeat it for several, or give '' for none.",
+    help="Another stream that the device may write to; may be repeated. Pass '' for none.",
 )
 @click.option(
     "--device-url",
     "urls",
     multiple=True,
     metavar="URL",
-    help="The address that the device uses; repeat it for several, or give '' for those of the cluster.",
+    help="A node URL for the device to use; may be repeated. Pass '' to use the cluster's URLs.",
 )
 @mp_dir_option
 @target_options
@@ -81,7 +81,7 @@ def provision(
     The device gets the addresses of the cluster's nodes, and for HTTPS the certificate in --ca-file. The password for
     --wifi is asked for, or read from standard input.
 
-    Repeating the command keeps the key and the options that you leave out, and gives the key back to a restored node.
+    Running it again keeps the key and any settings that you omit, and registers the key again on a restored node.
     """
     if every and not any((name, ssid, release_target, streams, urls)):
         _register_all(target, mp_dir, as_json=as_json)
@@ -149,9 +149,7 @@ def _show(settings: Settings, file: Path, *, as_json: bool) -> None:
 def _register_all(target: Target, mp_dir: Path, *, as_json: bool) -> None:
     errors: dict[str, str | None] = dict.fromkeys(device_names(mp_dir))
     if not errors:
-        raise Failure(
-            f"{mp_dir} has no devices: name the --mp-dir that they were provisioned with", NOT_FOUND
-        )
+        raise Failure(f"{mp_dir} has no devices: pass the --mp-dir that you used for provisioning", NOT_FOUND)
     with steps(quiet=True) as step:
         for name in errors:
             step(f"registering {name}")
@@ -174,8 +172,8 @@ def _register_all(target: Target, mp_dir: Path, *, as_json: bool) -> None:
 def rotate(target: Target, name: str, *, mp_dir: Path, as_json: bool) -> None:
     """Replace the key of a device over the network.
 
-    The old key works until the device has used the new one. The new key is derived from the old one, so revoke a key
-    that was stolen.
+    The old key works until the device has used the new one. The new key is derived from the old key, so if a key
+    was stolen, revoke it instead of rotating it.
     """
     with steps(quiet=True) as step:
         step(f"rotating the key of {name}")

@@ -26,7 +26,7 @@ class ShortName(click.ParamType[str]):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
         if not re.fullmatch(NAME_PATTERN, value):
             self.fail(
-                "write up to 32 letters, digits, '_', '.' or '-', beginning with a letter or digit",
+                "use up to 32 letters, digits, '_', '.' or '-', beginning with a letter or digit",
                 param,
                 ctx,
             )

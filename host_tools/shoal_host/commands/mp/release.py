@@ -26,13 +26,13 @@ from shoal_host.terminal.progress import steps
     type=SHORT_NAME,
     default="default",
     show_default=True,
-    help="Offer it to the devices that were provisioned with this target.",
+    help="Offer the release to the devices that were provisioned with this target.",
 )
 @click.option(
     "--version",
     type=click.IntRange(1, 2**32 - 1),
     metavar="NUMBER",
-    help="Higher than all before; by default the next one.",
+    help="Version number, higher than all earlier ones; by default the next.",
 )
 @click.option("--source", is_flag=True, help="Send .py files, which any version of MicroPython can load.")
 @click.option("--withdraw", is_flag=True, help="Stop offering the release. Devices that have it keep it.")
@@ -51,7 +51,7 @@ def release(
 ) -> None:
     """Sign the application in APP_DIR and offer it to devices.
 
-    Each device installs it at its next contact, and returns to its previous version if the new one fails.
+    Each device installs the release at its next contact, and returns to its previous version if the new one fails.
     The outcome is an event in the stream device-NAME.
     """
     if withdraw:
@@ -64,7 +64,7 @@ def release(
             click.echo(f"Version {withdrawn} is no longer offered. Devices that have installed it keep it.")
         return
     if app_dir is None:
-        raise click.UsageError("name the directory that contains app.py, or use --withdraw")
+        raise click.UsageError("pass the directory that contains app.py, or use --withdraw")
     with steps(quiet=as_json) as step:
         step("compiling")
         files = application_files(app_dir, compiled=not source)
@@ -74,7 +74,7 @@ def release(
         print_json(offer)
     elif offer.devices:
         click.echo(
-            f"Version {offer.version} is offered to the target {offer.target}; `shoal mp list` shows who runs it."
+            f"Version {offer.version} is offered to the target {offer.target}; `shoal mp list` shows the progress."
         )
     else:
         click.echo(f"Version {offer.version} is offered, but no device has the target {offer.target} yet.")

@@ -124,7 +124,7 @@ def issue(
     The directory may be on the board's SD card.
 
     If the directory has a certificate already, it is renewed, and a running shoald uses the new one within ten
-    seconds. With --new-key the old key is refused as soon as the leader has seen the new one. --enrols takes
+    seconds. With --new-key the old key is refused as soon as the leader has seen the new key. --enrols takes
     effect after a restart.
     """
     from shoal.security import identity
@@ -139,7 +139,7 @@ def issue(
             there = subject_of(certificate.read_bytes())
             if (there.cluster_id, there.node_id) != (authorities.cluster_id, node_id):
                 raise CertificateError(
-                    f"{directory} belongs to node {there.node_id!r} of {there.cluster_id!r}: name another directory"
+                    f"{directory} belongs to node {there.node_id!r} of {there.cluster_id!r}: pass another directory"
                 )
         identity.issue(
             authorities.signing, node_id, directory, ca_pem=authorities.ca_pem, renew=new_key, hosts=hosts
@@ -191,7 +191,7 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
         return
     click.echo(f"{directory} is node {node_id} of cluster {made.cluster_id}, with a key of its own")
     if aside is not None:
-        note(f"the data of the original is in {aside}: remove it when you no longer need it")
+        note(f"the data copied from the original card is in {aside}: remove it when you no longer need it")
     note(f"start the node; if the cluster is already running, also run: shoal cluster add {node_id}")
 
 
@@ -301,7 +301,7 @@ Examples:
 @click.option(
     "--to", "directory", type=_DIRECTORY, required=True, help="This node's directory, made if needed."
 )
-@click.option("--renew", is_flag=True, help="Replace key and certificate of a node that has them.")
+@click.option("--renew", is_flag=True, help="Replace the node's existing key and certificate.")
 @json_option
 def enrol(
     node_id: str | None,

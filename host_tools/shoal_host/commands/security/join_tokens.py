@@ -38,7 +38,7 @@ Examples:
     type=_MINUTES,
     default=LIFETIME_S // 60,
     show_default=True,
-    help="How long it is valid, counted while the server that accepts it runs.",
+    help="How long the token is valid. Time counts only while the enrolling server runs.",
 )
 @ca_dir_option
 @json_option

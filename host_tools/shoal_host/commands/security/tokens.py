@@ -36,7 +36,7 @@ def tokens() -> None:
     """Make, list and revoke access tokens, which say who may use a node.
 
     Run these commands on the board itself: tokens are stored as hashes in its data directory, and a running
-    shoald sees a change at once. The nodes of a cluster share their tokens, so any of them will do.
+    shoald sees a change at once. The nodes of a cluster share their tokens, so you can use any node.
 
     A new node that joins a cluster needs a join token instead: see `shoal ca join-tokens`.
     """
@@ -61,7 +61,7 @@ Examples:
     "streams",
     multiple=True,
     metavar="PATTERN",
-    help="Only for streams that match; may be repeated.",
+    help="Limit the token to matching streams; may be repeated.",
 )
 @_wait_option(default=10)
 @data_dir_option
@@ -77,7 +77,9 @@ def create(
     text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
     if not file.guards():
         if not has_board(data_dir):
-            note(f"no node has been started on {data_dir} yet: the token is for one that you start there")
+            note(
+                f"no node has been started on {data_dir} yet: the token will apply to a node that you start there"
+            )
         _warn_first_token(token, asks=sys.stdin.isatty() and not as_json)
     file.keep(token)
     if as_json:
@@ -156,7 +158,7 @@ def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -
         click.echo(f"revoked {token.id}")
     sys.stdout.flush()
     if shared and not follow(data_dir, token.id, made=False, patience_s=patience_s):
-        note("the nodes that do not have the change yet accept the token until they are reachable")
+        note("nodes that have not received the revocation still accept the token until they are reachable")
         sys.exit(UNAVAILABLE)
 
 

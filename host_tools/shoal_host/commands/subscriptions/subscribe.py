@@ -47,7 +47,9 @@ Examples:
 @former_option("--event-type", now="--type")
 @pattern_option
 @click.option(
-    "--payload", metavar="JSON", help='Only events whose data matches, such as {"celsius": {"$gt": 30}}.'
+    "--payload",
+    metavar="JSON",
+    help='Only events whose data matches this filter, such as {"celsius": {"$gt": 30}}.',
 )
 @tag_option
 @any_tag_option
@@ -67,7 +69,7 @@ Examples:
 @click.option(
     "--ack-timeout-ms",
     type=click.IntRange(1),
-    help="How long one event may take before it is delivered again.",
+    help="How long an event may stay unacknowledged before it is delivered again.",
 )
 @click.option("--max-retries", type=click.IntRange(0), help="Number of retries before an event is parked.")
 @click.option("--count", type=click.IntRange(1), help="Stop after this many events.")
@@ -108,7 +110,7 @@ def subscribe(
     --payload or --tag.
 
     If the node stops responding, the command waits for it, and reports that on stderr unless --json is given. With
-    --json one event per line (NDJSON), with its lease and attempt.
+    --json, each event is printed on one line (NDJSON), with its lease and attempt.
     """
     if any_tag and all_tags:
         raise click.UsageError("give --any-tag, or leave it out for events with all of the tags")
@@ -163,10 +165,13 @@ def _selection(
         asked.append(("tags", {"any" if any_tag else "all": list(tags)}))
     if len(asked) > 1:
         raise click.UsageError(
-            "a subscription selects by one kind: STREAM, --all, --type, --pattern, --payload or --tag"
+            "a subscription selects by one kind of filter: pass only one of STREAM, --all, "
+            "--type, --pattern, --payload or --tag"
         )
     if any_tag and not tags:
-        raise click.UsageError("name the tags of which one is enough, as in --tag red --tag blue --any-tag")
+        raise click.UsageError(
+            "--any-tag needs --tag: name the tags to match, as in --tag red --tag blue --any-tag"
+        )
     return asked[0] if asked else None
 
 
@@ -184,7 +189,7 @@ async def _existing(store: Store, name: str) -> Selection:
 
 
 async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...], *, as_json: bool) -> Any:
-    """Return a selector that requires all `tags`, unless subscription `name` already matches any of them.
+    """Return a selector that requires all `tags`, unless subscription `name` exists with "any" semantics.
 
     Earlier releases took several tags to mean "any of these". Subscriptions created that way keep that meaning.
     """
@@ -196,7 +201,9 @@ async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...
         return {"all": list(tags)}
     if found.type == "tags" and found.selector == sorted(set(tags)):
         if not as_json:
-            note(f"shoal: {visible(name)} already exists and matches any of these tags; it is used unchanged")
+            note(
+                f"shoal: {visible(name)} already exists and keeps matching any of these tags, instead of all"
+            )
         return {"any": list(tags)}
     return {"all": list(tags)}
 

@@ -110,7 +110,7 @@ Examples:
 @click.argument("settings", metavar="OPTION=VALUE...", nargs=-1, required=True)
 @target_options
 def set_(target: Target, name: str, settings: tuple[str, ...], *, as_json: bool) -> None:
-    """Change options of NAME. VALUE is JSON, or a word."""
+    """Change options of NAME. VALUE is JSON, or an unquoted word."""
     options = dict(_setting(text) for text in settings)
     if len(options) < len(settings):
         raise click.UsageError("an option is given twice")

@@ -48,7 +48,7 @@ def watch(
     """Show the events of NAME without acknowledging them.
 
     It runs until Ctrl-C, and the consumers of NAME still get every event. Without --from or --after it begins
-    at the subscription's checkpoint. With --json one event per line (NDJSON).
+    at the subscription's checkpoint. With --json, each event is printed on one line (NDJSON).
     """
     begin = start(start_from, after)
 
