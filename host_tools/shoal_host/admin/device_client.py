@@ -78,7 +78,7 @@ class DeviceClient:
                 continue
             if state.received_bytes == 0:
                 raise Failure(
-                    "other uploads to the board have replaced this one: try again when they are done"
+                    "other uploads to the board have replaced your upload: try again when they are done"
                 )
         progress(total, total)
         return sha256

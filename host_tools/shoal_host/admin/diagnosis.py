@@ -106,12 +106,12 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
     elif quorum["margin"] < 0:
         missing = [m["id"] for m in voting if not m["alive"]]
         down, running = ", ".join(missing), ", ".join(name for name in missing if name in responding)
-        todo = view["status"] or f"start {down}; only if they are permanently lost: shoal cluster recover"
+        todo = view["status"] or f"start {down}; only if they are permanently lost, run shoal cluster recover"
         yield Finding(
             "error",
             f"no quorum: {quorum['alive']} of {len(voting)} voters are alive and {quorum['size']} are needed; nothing "
             f"can be written. Unreachable: {down}",
-            f"still running: {running}. Check the network between the nodes" if running else todo,
+            f"check the network between the nodes, since these still run: {running}" if running else todo,
         )
     elif view["leader"] is None:
         todo = view["status"] or "wait a second or two: an election is in progress"
@@ -119,7 +119,7 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
     elif quorum["margin"] == 0 and len(voting) > 1:
         todo = "bring back the node that is down"
         if all(m["alive"] for m in voting):
-            todo = "add a node: shoal cluster add NODE, or --role witness for a third device"
+            todo = "add a node: shoal cluster add NODE, with --role witness if it should never lead"
         yield Finding("warning", "no node may fail now: after one more failure, nothing can be written", todo)
 
 
@@ -194,7 +194,7 @@ def _non_members(view: View) -> Iterator[Finding]:
     for peer in view["met"]:
         name = peer["id"]
         if peer["empty"] and name in members:
-            what = f"{name} was wiped and waits to be added again"
+            what = f"{name} was wiped and is waiting to be added again"
             yield Finding("warning", what, f"shoal cluster add {name}")
         elif peer["empty"]:
             yield Finding("info", f"{name} waits to be added", f"shoal cluster add {name}")

@@ -56,7 +56,7 @@ def follow(
     what = "has the token" if made else "refuses the token"
     if not in_use(data_dir):
         note(
-            f"this node is not running: {other_nodes(data_dir) or 'the others'} get the change when it starts"
+            f"this node is not running: {other_nodes(data_dir) or 'the others'} get the change when this node starts"
         )
         return False
     until_s, reported = now_s() + patience_s, ""

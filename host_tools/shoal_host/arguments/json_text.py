@@ -14,10 +14,10 @@ from shoal.system.text_files import foreign_character, not_utf8
 _TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _REMEDIES: Final = (
     (r"^\s*```", "remove the lines with ```, which belong to the page that it was copied from"),
-    (r"^\s*(//|/\*|#)", "remove the comment, JSON has none"),
+    (r"^\s*(//|/\*|#)", "remove the comment: JSON does not allow comments"),
     (r"\b(NaN|nan|inf|Infinity)\b", "JSON has no NaN and no infinity: write null, or leave the name out"),
     (r"\b(None|True|False)\b", "write null, true and false"),
-    (r"(^|[\[{,:])\s*'", "texts and names need double quotes"),
+    (r"(^|[\[{,:])\s*'", "strings and names need double quotes"),
     (r",\s*([\]}]|$)", "remove the comma after the last item"),
     (r"[\]}]\s*[\[{]", "write each value on a line of its own"),
     (r'^[^\[{"]*$', "text needs quotes of its own: '\"text\"'"),
@@ -55,7 +55,5 @@ def _remedy(raw: bytes, detail: str) -> str:
             return foreign
     outside = _TEXT.sub('""', text)
     if "truncated" in detail and outside.lstrip().startswith(("[", "{")):
-        return (
-            "it does not end: write each value on one line, or all in one array; a file may also be cut short"
-        )
+        return "the value is incomplete: write one value per line or one array, or check for a truncated file"
     return next((remedy for pattern, remedy in _REMEDIES if re.search(pattern, outside)), "")

@@ -83,7 +83,7 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
     both = [_placed(datetime.combine(on, at.replace(fold=fold)), zone) for fold in (0, 1)]
     if edge == "at" and clock is not None and both[0] != both[1]:
         raise _Unclear(
-            f"{on} {clock} came twice or never, since clocks were changed: write it with its offset, as in "
+            f"{on} {clock} came twice or never, because the clocks changed: write it with its UTC offset, as in "
             f"{min(both).astimezone(zone).isoformat()}"
         )
     return parse_timestamp(max(both) if edge == "until" else min(both), edge)
@@ -106,7 +106,7 @@ class When(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if self._edge != "at" and _NUMBER.fullmatch(value):
-            # The node checks the unit: only the node knows whether it has events dated 1970.
+            # A small number may be in the wrong unit or a real time in 1970. Only the node can tell, so it checks.
             return int(value)
         try:
             return read_time(value, self._edge, datetime.now(UTC))
@@ -118,11 +118,11 @@ since_option: Final = click.option(
     "--since",
     type=When("since"),
     metavar="TIME",
-    help="Events that happened then or later: yesterday, 2h, 2026-12-12, '2026-12-12 18:00'.",
+    help="Events that happened at or after this time: yesterday, 2h, 2026-12-12, '2026-12-12 18:00'.",
 )
 until_option: Final = click.option(
     "--until",
     type=When("until"),
     metavar="TIME",
-    help="Events that happened then or before; a date includes the whole day.",
+    help="Events that happened at or before this time; a date includes the whole day.",
 )

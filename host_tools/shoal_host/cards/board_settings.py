@@ -94,7 +94,7 @@ def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile,
     if board.join_token_file is not None:
         if board.tls_dir is not None:
             raise ConfigError(
-                "join_token_file", "a board with tls_dir has its keys already: keep one of the two"
+                "join_token_file", "tls_dir already provides keys: keep one of tls_dir and join_token_file"
             )
         files["join-token"] = read_small_file(base / expand_home(board.join_token_file)).strip()
         read_token(files["join-token"])
@@ -116,7 +116,7 @@ def given_files(board: BoardTable, cluster_id: str, base: Path) -> dict[KeyFile,
         except ssl.SSLError as error:
             raise ConfigError(
                 "https_dir",
-                "it needs certificates in ca.pem and cert.pem, and the unencrypted key of cert.pem",
+                "ca.pem and cert.pem must contain certificates, and key.pem the unencrypted key of cert.pem",
             ) from error
         with as_config_error("https_dir"):
             names = hosts_of(files["https-cert.pem"].encode())
@@ -132,7 +132,9 @@ def _ssh_keys(entry: str, base: Path) -> list[str]:
     is_key = re.match(r"(ssh|ecdsa|sk)-\S+\s|\s*-----", entry)
     text = entry if is_key else read_small_file(base / expand_home(entry))
     if "PRIVATE KEY" in text:
-        raise ConfigError("ssh_keys", "this is a private key: give the file that ends with .pub")
+        raise ConfigError(
+            "ssh_keys", "this is a private key: use the public key, whose file name ends in .pub"
+        )
     keys = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")]
     try:
         for key in keys or [""]:
@@ -146,9 +148,9 @@ def _ssh_keys(entry: str, base: Path) -> list[str]:
 
 def _wifi(wifi: WifiTable) -> Wifi:
     if not 0 < len(wifi.ssid.encode()) <= _SSID_BYTES_MAX:
-        raise ConfigError("wifi.ssid", f"the name of a network has 1 to {_SSID_BYTES_MAX} bytes")
+        raise ConfigError("wifi.ssid", f"a network name must be 1 to {_SSID_BYTES_MAX} bytes long")
     if not re.fullmatch(r"[A-Za-z]{2}", wifi.country) or wifi.country.upper() == "UK":
-        raise ConfigError("wifi.country", "write the two letters of ISO 3166, such as DE, GB or US")
+        raise ConfigError("wifi.country", "write a two-letter country code (ISO 3166), such as DE, GB or US")
     if re.fullmatch(r"[0-9a-fA-F]{64}|", wifi.password):
         return Wifi(wifi.ssid, wifi.country.upper(), wifi.password.lower() or None)
     if not re.fullmatch(rb".{8,63}", wifi.password.encode()):

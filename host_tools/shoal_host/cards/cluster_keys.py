@@ -21,7 +21,7 @@ from shoal_host.cards.sudo import give_to_caller
 
 
 class MadeCard(msgspec.Struct, frozen=True):
-    """The inventory's record of how a card was provisioned. After the first boot, the card no longer reveals this."""
+    """The inventory's record of how a card was provisioned. After the first boot, the card no longer shows how."""
 
     https: bool
     join_token_sha256: str
@@ -48,7 +48,8 @@ class ClusterKeys:
             found = cluster_of(self._ca_file.read_bytes()) if self._ca_file.exists() else None
         if found and cluster_id and found != cluster_id:
             raise ConfigError(
-                "cluster", f"{directory} has the keys of {found!r}: write that, or name another --ca-dir"
+                "cluster",
+                f"{directory} has the keys of {found!r}: write that cluster id, or pass another --ca-dir",
             )
         self.cluster_id = found or cluster_id or "shoal"
 

@@ -88,7 +88,7 @@ def _in_use(root: Path, entry: Path) -> str | None:
     # root file system may be named /dev/root.
     places = [fields[4] for fields in mounts if fields[2] in numbers or fields[-2] in names]
     if _SYSTEM.intersection(places):
-        return "holds the system of this computer: `shoal flash` lists what can be written"
+        return "holds this computer's operating system: `shoal flash` lists what can be written"
     if places:
         return f"is mounted at {', '.join(places)}: if it is the right card, unmount it with `umount`"
     if names.intersection(_text(root / "proc/swaps").split()):
@@ -96,7 +96,7 @@ def _in_use(root: Path, entry: Path) -> str | None:
     if holders := [holder.name for part in parts for holder in part.glob("holders/*")]:
         return f"is part of {holders[0]} (LVM, RAID or encryption): choose another disk"
     if names & backing_files(root):
-        return "is used by a loop device: detach that with `losetup -d`"
+        return "is used by a loop device: detach the loop device with `losetup -d`"
     return None
 
 

@@ -32,7 +32,7 @@ def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
         else:
             note(
                 f"{name} begins the new cluster {keys.cluster_id} "
-                + ("alone." if expected == 1 else f"when {expected} boards run.")
+                + ("alone." if expected == 1 else f"once {expected} boards are running.")
             )
     note(one_line(f"Keep {keys.directory} secret, and back it up. To use the board once it runs:"))
     click.echo(

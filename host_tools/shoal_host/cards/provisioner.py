@@ -67,7 +67,7 @@ class Provisioner:
         if not len(names) == len(set(names)) == count:
             raise ConfigError(
                 "--node-id",
-                f"the boards are {', '.join(names)}, but the number of cards is {count}: name one for each card",
+                f"the boards are {', '.join(names)}, but the number of cards is {count}: name one board per card",
             )
         for name in names:
             if listed and name not in listed:
@@ -105,7 +105,7 @@ class Provisioner:
         if made is None or before.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id:
             raise ConfigError(
                 "--ca-dir",
-                f"{board.node_id} was not made with {self.keys.directory}: name the directory with its keys",
+                f"{board.node_id} was not made with {self.keys.directory}: pass the directory that has its keys",
             )
         if made.https and not self._file.https and "key.pem" not in pending.files:
             raise ConfigError(
@@ -160,7 +160,7 @@ class Provisioner:
         address = join_address(
             (*_hosts(board), board.node_id)[0], int(str(settings["listen"]).rpartition(":")[2])
         )
-        # Otherwise the node would advertise its DHCP address, which no certificate names.
+        # Without `advertise`, the node would advertise its DHCP address, which no certificate names.
         if self._file.https:
             shoald.setdefault("advertise", address)
         with as_config_error(board.node_id):  # validate the record by decoding it as the board will

@@ -93,7 +93,7 @@ def read_small_file(file: Path) -> str:
     with as_config_error(str(file)), file.open("rb") as opened:
         content = opened.read(_FILE_BYTES_MAX + 1)
         if len(content) > _FILE_BYTES_MAX:
-            raise ValueError("it is too large for settings or a key: name another file")
+            raise ValueError("the file is too large to be settings or a key: choose another file")
         return read_text(content)
 
 

@@ -38,7 +38,7 @@ class OpenTarget:
 
     def sync(self) -> None:
         os.fsync(self._descriptor)
-        # Image files lack O_DIRECT, so drop the cache.
+        # Image files are opened without O_DIRECT, so drop their cached pages to make the next read reach the disk.
         os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
@@ -57,7 +57,7 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
     if among_devices or (path.exists() and not path.is_file()):
         raise Failure(f"there is no disk at {path}: `shoal flash` lists what can be written", USAGE)
     if str(real) in backing_files(root):
-        raise Failure(f"{path} is used by a loop device: detach that with `losetup -d`", USAGE)
+        raise Failure(f"{path} is used by a loop device: detach the loop device with `losetup -d`", USAGE)
     return None
 
 

@@ -49,7 +49,7 @@ def write_card(target: Target, pieces: Pieces, nonce: bytes, advance: Callable[[
         target.write(0, bytes(SECTOR))
         target.sync()
         _check_capacity(target, size, nonce)
-        for offset in (0, size - _GPT_BYTES):  # some firmware prefers a leftover GPT to the MBR
+        for offset in (0, size - _GPT_BYTES):  # erase any old GPT, which some firmware prefers to the MBR
             target.write(offset, bytes(_GPT_BYTES))
     except OSError as error:
         raise _failed(error) from error
@@ -72,7 +72,7 @@ def write_verified(target: Target, pieces: Pieces, advance: Callable[[int], None
         for offset, chunk in chunks:
             if target.read(offset, len(chunk)) != bytes(chunk):
                 raise Failure(
-                    f"the card does not return what was written near {offset // MIB} MiB. Unless it was removed, it is "
+                    f"the card returned wrong data near {offset // MIB} MiB. Unless the card was removed, it is "
                     "worn out or counterfeit: use another one",
                     DAMAGED,
                 )

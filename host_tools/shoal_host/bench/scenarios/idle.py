@@ -160,7 +160,7 @@ async def _begin_measured(store: LocalStore) -> tuple[int, list[asyncio.Task[Any
 async def _slice_rate(store: LocalStore, prefix: str) -> float:
     """Return the events per second while each writer makes `_ROUNDS` appends.
 
-    The number of appends is fixed instead of the duration, because no append might complete within a short duration.
+    A slice has a fixed number of appends, because a short fixed duration could end before any append completes.
     """
 
     async def write(stream_id: str) -> None:

@@ -217,7 +217,7 @@ async def long_phases(directory: str, appends: int) -> LongStream:
             versions = dict(zip(took, (at, -1), strict=True))
             turns = list(took.items())
             for number in range(appends):
-                # So that periodic work, such as database commits, affects both streams equally.
+                # Swap the order, so that periodic work, such as database commits, affects both streams equally.
                 turns.reverse()
                 for stream_id, times in turns:
                     began = time.perf_counter()

@@ -93,7 +93,7 @@ async def _sqlite_per_event(directory: Path, events: int, batch: int) -> float:
     written = await call(int, sqlite_counting, str(directory), events, batch)
     if not written:
         raise JobFailed(
-            "the kernel counts no writes on this file system, as on tmpfs: give a --data-dir on a disk"
+            "the kernel counts no writes on this file system, as on tmpfs: pass a --data-dir on a disk"
         )
     return written / events
 

@@ -38,8 +38,8 @@ _COLUMNS: Final = ("position", "stream", "version", "type", "event_id", "own_id"
 class Phase(msgspec.Struct, frozen=True):
     """The results of one phase of durable appends.
 
-    `sustained` is the append rate including the time to close the store. The `disk_` fields are the means of disk
-    probes before and after the phase.
+    `sustained` is the append rate including the time to close the store. Each `disk_` field is the mean of two
+    disk probes, one before the phase and one after it.
     """
 
     rate: float

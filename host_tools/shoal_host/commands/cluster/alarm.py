@@ -54,7 +54,7 @@ Examples:
 @click.argument("kind", metavar="KIND", type=click.Choice(list(_OPTIONS)))
 @click.option("--stream", type=NAME, help="A stream, or a pattern with * and ?.")
 @type_option
-@click.option("--field", type=NAME, help="Where an event's data has the value: a.b or /a/b.")
+@click.option("--field", type=NAME, help="Path to the value in an event's data: a.b or /a/b.")
 @click.option("--subscription", type=NAME, help="Name of the subscription.")
 @click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
 @click.option("--below", type=float, help="Fire below this value.")
@@ -70,7 +70,7 @@ Examples:
     metavar="URL",
     envvar="SHOAL_NOTIFY",
     show_envvar=True,
-    help="Whom to notify; repeat it for several. Other users can see options with `ps`, so prefer the environment "
+    help="URL to notify; may be repeated. Other users can see options with `ps`, so prefer the environment "
     "for a URL with a secret.",
 )
 @target_options
@@ -111,7 +111,7 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
         raise click.UsageError(f"--equals takes at most {TEXT_CHARACTERS} characters")
     if types := given.pop("type", ()):
         if len(types) > MAX_TYPES:
-            raise click.UsageError(f"give --type at most {MAX_TYPES} times")
+            raise click.UsageError(f"pass --type at most {MAX_TYPES} times")
         given["types"] = types
     fields = {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}, "notify": notify}
     try:

@@ -50,7 +50,7 @@ Examples:
 def status(*, target: Target, as_json: bool) -> None:
     """Show the members, and what to do if something is wrong.
 
-    It queries the nodes at --url and all members that they know. The exit code is 0 if the cluster accepts
+    The command queries the nodes at --url and all members that they know. The exit code is 0 if the cluster accepts
     writes, and 5 if it does not or if there are two leaders.
 
     With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
@@ -121,13 +121,13 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     Name it by its node id or by its peer address. It must run with --mode cluster and a certificate of this
     cluster. A wiped node replaces the member of the same name.
 
-    A node that has events is refused. To keep them, stop it and use --adopt, which appends them to the
+    A node that has events is refused. To keep its events, stop it and pass --adopt, which appends them to the
     cluster's streams, verifies the copy, and moves the data directory aside. Then start the node, and it is
     added. It is safe to repeat an interrupted adoption.
 
     Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new
-    positions and times, and keeps the snapshots that it has already. If it has the beginning of a stream, the
-    rest is appended. If it has different events in a stream of the same name, nothing is written.
+    positions and times, and keeps the snapshots that it has already. If the cluster has the beginning of a stream, the
+    rest is appended. If the cluster has different events in a stream of the same name, nothing is written.
     """
     body: dict[str, Any] = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
     if adopt is None:
@@ -215,7 +215,7 @@ def accept(node: str, *, target: Target, as_json: bool) -> None:
     while there is no leader.
     """
     view = _change(target, "accept", {"node_id": node}, lambda view: node in _names(view))
-    text = f"{node} takes part again. Its previous board must never run again with the old data"
+    text = f"{node} is an active member again. Its previous board must never run again with the old data"
     _done(view, text, as_json=as_json)
 
 
@@ -233,7 +233,7 @@ Examples:
 )
 @target_options
 def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
-    """Continue with ONE node after most were destroyed.
+    """Continue with ONE node after most nodes were destroyed.
 
     Acknowledged events that only the destroyed nodes had are lost.
 
@@ -307,7 +307,7 @@ def _what_is_confirmed(level: dict[str, Any]) -> list[str]:
         f"The data is at feature level {before}; level {after} changes this:",
         *(f"- {change}" for change in level["changes"]),
         f"Releases that know only level {before} can then no longer open the data.",
-        "The only way back to them is an earlier backup.",
+        "To go back to such a release, you would have to restore an earlier backup.",
     ]
 
 
@@ -336,7 +336,7 @@ def _require_furthest(view: View, found: list[View]) -> None:
     if further:
         raise InvalidRequest(
             f"STOP: {', '.join(further)} has newer entries than {view['node_id']}, which would be lost. "
-            "Nothing was changed. Recover that node instead or, if that is impossible, turn it off first",
+            "Nothing was changed. Recover the node with the newer entries or, if you cannot, turn it off first",
             pointer="--url",
         )
 
@@ -346,7 +346,7 @@ def _warning(view: View) -> list[str]:
     return [
         f"{view['node_id']} of {view['cluster_id']} has entry {view['last_index']} of term {view['last_term']}.",
         "It will continue as a cluster of one.",
-        "Acknowledged events that only the others had are lost, and their positions are assigned again.",
+        "Acknowledged events that only the other nodes had are lost, and their positions are assigned again.",
         f"These nodes must never run again with their data: {', '.join(others) or 'none'}.",
     ]
 

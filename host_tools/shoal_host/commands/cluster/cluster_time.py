@@ -155,7 +155,7 @@ async def _set_time(client: ClusterClient) -> View:
     here = datetime.now().astimezone()
     note(f"the time of this machine is {here:%Y-%m-%d %H:%M:%S} {here:%Z} (UTC{here:%z})")
     if not kernel_synchronised():
-        note("this clock is not known to be synchronised: compare it with another one")
+        note("this clock is not known to be synchronised: compare it with another clock")
     return await _ask_first_node(client, set_time=True)
 
 

@@ -53,11 +53,11 @@ def discover(
 ) -> None:
     """Find nodes on the network and list them by cluster.
 
-    It sends nothing except mDNS and DNS queries. Multicast announcements are signed, so give the cluster's
+    It sends nothing except mDNS and DNS queries. Multicast announcements are signed, so pass the cluster's
     secret to see them. The SHOAL_DISCOVERY_... variables of shoald apply here too.
 
     With --json it prints one document: {"clusters": [{"cluster_id", "boards": [{"node_id", "addresses", "method"}]}],
-    "addresses"}. The outer `addresses` are those whose board is not known by name.
+    "addresses"}. The top-level `addresses` lists the addresses at which the node's name is unknown.
     """
     from shoal.__main__ import read_config
     from shoal.discovery.discovery import read_secret

@@ -65,7 +65,7 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
         print_json({"ok": good, "steps": [dict(zip(names, row, strict=True)) for row in rows]})
     else:
         print_table(("step", "result", "what", "to do"), rows)
-        click.echo("no step fails" if good else "fix the first failing step first")
+        click.echo("no step fails" if good else "start by fixing the first step that fails")
     if not good:
         sys.exit(ERROR)
 
@@ -113,7 +113,7 @@ def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIden
     try:
         identity = load_identity(settings.tls_dir)
     except ConfigError as error:
-        rows.append(("keys", "FAILS", str(error), "make keys for this node: shoal ca --help"))
+        rows.append(("keys", "FAILS", str(error), "create keys for this node: shoal ca --help"))
         return settings, None
     rows.append(("keys", "ok", f"certificate of {identity.node_id} in {identity.cluster_id}", ""))
     return settings, identity
@@ -159,14 +159,14 @@ def _disk(health: dict[str, Any]) -> Row:
 
 
 def event_times(health: dict[str, Any]) -> Iterator[Row]:
-    """Warn if a node's clock and its event timestamps disagree. Nodes on shoal's first release do not report this."""
+    """Warn if a node's clock and its event timestamps disagree. Nodes on shoal's first release never report this."""
     match health.get("clock"):
         case {"disagreement": "order-ahead"}:
-            seen = "a clock was ahead, and so are the timestamps of new events, which keep their order"
-            todo = "use clock_time, which says when an event happened; shoal cluster time corrects wrong ones"
+            seen = "a clock was once ahead, so new events get timestamps in the future, which keeps them in order"
+            todo = "use clock_time, which says when an event happened; shoal cluster time can correct it"
             yield ("events", "warning", seen, todo)
         case {"disagreement": "clock-not-believed"}:
-            seen = "the node does not trust its clock, so new events get a different time"
+            seen = "the node does not trust its clock, so new events get a time that is different from the clock's"
             todo = "synchronise its clock (chrony, systemd-timesyncd), or run shoal cluster time --now"
             yield ("events", "warning", seen, todo)
 
@@ -188,10 +188,10 @@ async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> l
     apart_s = there.timestamp() - here_s
     todo = "synchronise the clocks (NTP) or, without internet access, set the time: shoal cluster time --now"
     if abs(apart_s) > CLOCK_S:
-        return [("time", "warning", f"its time is {apart_s:+,.0f} s from this machine's", todo)]
+        return [("time", "warning", f"its time is {apart_s:+,.0f} s from this machine's time", todo)]
     if apart_ms > CLOCK_S * 1000:
         return [("time", "warning", f"the nodes' times are {apart_ms / 1000:,.0f} s apart", todo)]
-    return [("time", "ok", "it agrees with this machine's", "")]
+    return [("time", "ok", "it agrees with this machine's time", "")]
 
 
 # -- connections between nodes---------------------------------------------------------------------
@@ -263,7 +263,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
     except ssl.SSLError as error:
         todo = (
             await http_port_advice(address)
-            or "the peer may belong to another cluster: give it a certificate of this one"
+            or "the peer may belong to another cluster: give it a certificate of this cluster"
         )
         return (step, "FAILS", f"no TLS: {error.reason}", todo)
     except CertificateError as error:
@@ -271,7 +271,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
     except (OSError, TimeoutError, ValueError) as error:
         return (
             step,
-            "FAILS" if node_id else "warning",  # only a warning for a seed, which the cluster may not need
+            "FAILS" if node_id else "warning",  # the cluster may work without an unreachable seed
             f"no connection: {str(error) or 'timed out'}",
             "check the power, shoald, the firewall and peer_listen",
         )
@@ -280,7 +280,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
             step,
             "FAILS",
             f"{subject.node_id} responds at that address",
-            "two nodes have one address, or names were swapped",
+            "two nodes have one address, or their names were swapped",
         )
     return (step, "ok", "its certificate belongs to this cluster", "")
 

@@ -39,8 +39,8 @@ def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_js
     """Copy all stores of a running node or cluster into FILE, which must not exist yet.
 
     The copy is consistent, and appends continue meanwhile. It holds events, streams, snapshots and subscriptions, but
-    no tokens and no keys. Needs a token of role admin for all streams. Restoring an increment needs every file since
-    the full backup: keep them all. With --json one document: {"file", "bytes", "sha256"}.
+    no tokens and no keys. The token must have the role admin for all streams. To restore an increment you need
+    every file since the full backup, so keep them all. With --json it prints one document: {"file", "bytes", "sha256"}.
     """
     params = {"consistency": "local"} if local else {}
     if after is not None:
@@ -71,7 +71,7 @@ async def _download(
     def take(piece: bytes) -> None:
         try:
             file.write(piece)
-        except OSError as error:  # an OSError would be reported as a connection error
+        except OSError as error:  # an unconverted OSError would count as a connection error
             raise unwritable(path, error) from error
         digest.update(piece)
 

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sqlite_utils import Database
 
 _STEPS: Final = 10_000
-"""The number of SQLite instructions between two checks for Ctrl-C. This many take tens of microseconds."""
+"""The number of SQLite instructions between two checks for Ctrl-C. The checks are tens of microseconds apart."""
 
 _EVENTS_VIEW = """
 CREATE TEMP VIEW events AS
@@ -192,7 +192,9 @@ def _check_signals() -> None:
 def _explained(error: sqlite3.DatabaseError, path: Path) -> Exception:
     text = one_line(str(error))
     if "malformed" in text or "not a database" in text:
-        return DatabaseCorrupt(f"{path}: {text}; a start of shoald repairs it from the journal where it can")
+        return DatabaseCorrupt(
+            f"{path}: {text}; start shoald, which repairs the file from the journal if possible"
+        )
     if "readonly" in text or "read-only" in text:
         return click.UsageError(
             "`shoal db` is read-only: use `shoal append` or `shoal delete` to change a store"

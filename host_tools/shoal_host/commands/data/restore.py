@@ -47,14 +47,14 @@ def restore(
 ) -> None:
     """Create a data directory from backup FILES.
 
-    Name a full backup first, then its increments in the order they were made. If a restore is interrupted, run
+    Pass a full backup first, then its increments in the order they were made. If a restore is interrupted, run
     the same command again.
 
     Start the result with `shoald --data-dir DIR`. It is a new node with the events, streams, snapshots and
-    subscriptions of the old one, but without its tokens. To begin a cluster with it, give the --node-id and
+    subscriptions of the old one, but without its tokens. To start a cluster from the node, pass the --node-id and
     --cluster-id of its certificate here, and start it with --mode cluster.
 
-    With --json one document: {"data_dir", "node_id", "cluster_id"}.
+    With --json it prints one document: {"data_dir", "node_id", "cluster_id"}.
     """
     from shoal.__main__ import read_config
     from shoal.node.restore import restore as fill

@@ -27,9 +27,11 @@ Examples:
 def verify(*, data_dir: Path, as_json: bool) -> None:
     """Check the files of a node on this machine, while its shoald is stopped.
 
-    The exit code is 0 if the data is intact, and 7 if it is damaged. Each finding names its place. With --json one
-    document: {"ok", "segments", "records", "pending", "stores", "streams", "events", "snapshots", "problems",
-    "notes", "subscriptions"}; `pending` entries are safe in the journal, and in the database after the next start.
+    The exit code is 0 if the data is intact, and 7 if it is damaged. Each finding says where the damage is.
+
+    With --json it prints one document: {"ok", "segments", "records", "pending", "stores", "streams", "events",
+    "snapshots", "problems", "notes", "subscriptions"}. `pending` counts entries that are safe in the journal and
+    reach the database at the next start.
     """
     from shoal.storage.verify import verify as check
 

@@ -36,7 +36,7 @@ Examples:
 @click.option(
     "--seed",
     type=click.IntRange(0),
-    help="Repeats the faults of an earlier run. [default: random, and printed]",
+    help="Seed for the faults; reuse it to repeat an earlier run. [default: random, and printed]",
 )
 @click.option(
     "--faults",
@@ -57,7 +57,7 @@ Examples:
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
-    help="An empty directory, which is kept. [default: a temporary one, kept only after a failure]",
+    help="An empty directory for the files, which are kept. [default: a temporary one, kept only after a failure]",
 )
 @click.option(
     "--check",

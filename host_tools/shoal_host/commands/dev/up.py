@@ -67,7 +67,7 @@ Examples:
 )
 @click.option("--open", "open_page", is_flag=True, help="Open the node's page in the browser.")
 @click.option("--logs", is_flag=True, help="Show what shoald logs.")
-@click.option("--from-make", is_flag=True, hidden=True, help="Word advice for `make run`, the caller.")
+@click.option("--from-make", is_flag=True, hidden=True, help="Adapt the hints to `make run`.")
 @json_option
 def up(
     *,
@@ -84,7 +84,7 @@ def up(
     """Run a node or a cluster on this machine until Ctrl-C.
 
     The data stays in --data-dir, so the same command brings the nodes back. Several nodes use consecutive
-    ports, starting with that of --listen. At a terminal, type k2 and Enter to kill node 2, s2 to start it
+    ports, starting with the --listen port. At a terminal, type k2 and Enter to kill node 2, s2 to start it
     again, p2 to pause it, and c2 to let it continue.
 
     With --json the first line, once all nodes are ready, is {"nodes": [{"id", "url", "pid", "data_dir"}]}.
@@ -92,7 +92,7 @@ def up(
     existing = count_nodes(data_dir)
     if existing not in {0, nodes}:
         raise ConfigError(
-            "--nodes", f"{data_dir} holds a cluster of {existing} nodes, use --nodes {existing}"
+            "--nodes", f"{data_dir} holds a cluster of {existing} nodes: use --nodes {existing}"
         )
     on_output = _log if logs else discard
     if nodes > 1:
@@ -121,7 +121,7 @@ def up(
     except Died as error:
         if as_json:
             raise
-        note(f"shoal: {error}")  # printed here to keep the line breaks in the child's last output
+        note(f"shoal: {error}")  # the usual handler would drop the line breaks in the child's output
         sys.exit(error.exit_code)
     finally:
         forget_unprinted()

@@ -56,7 +56,9 @@ def up_cluster(
 def _require_available(data_dir: Path, places: Sequence[Place]) -> None:
     """Raises ConfigError if a port or a directory is already in use."""
     if (data_dir / "db").exists():
-        raise ConfigError("--data-dir", f"{data_dir} holds a single node: choose another for a cluster")
+        raise ConfigError(
+            "--data-dir", f"{data_dir} holds a single node: choose another directory for a cluster"
+        )
     last = places[-1]
     ports = (
         f"--listen; {len(places)} nodes use the ports from {places[0].listen} to {last.listen}"

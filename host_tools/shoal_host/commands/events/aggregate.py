@@ -29,7 +29,7 @@ Examples:
     "--until",
     type=When("until"),
     metavar="TIME",
-    help="Fold the events that had happened by then: yesterday, 2h, '2026-12-12 18:00'.",
+    help="Fold the events that had happened by this time: yesterday, 2h, '2026-12-12 18:00'.",
 )
 @click.option(
     "--fold",
@@ -38,7 +38,9 @@ Examples:
     show_default=True,
     help="left folds from oldest to newest, right from newest to oldest.",
 )
-@click.option("--tagged", is_flag=True, help='Keep the tags: {"$sum": n}, {"$overwrite": v}.')
+@click.option(
+    "--tagged", is_flag=True, help='Show each field with its operator: {"$sum": n}, {"$overwrite": v}.'
+)
 @target_options
 def aggregate(
     target: Target,
@@ -54,10 +56,10 @@ def aggregate(
 
     A field written as {"$sum": n} is added up exactly. Any other field replaces its earlier value.
 
-    With --json one document: {"version", "state"}.
+    With --json it prints one document: {"version", "state"}.
     """
     if at is not None and until is not None:
-        raise click.UsageError("give --at or --until, not both")
+        raise click.UsageError("pass --at or --until, not both")
 
     async def folded(store: Store) -> AggregateResult:
         side: Literal["left", "right"] = "right" if fold == "right" else "left"

@@ -30,7 +30,7 @@ from shoal_host.terminal.output import appended_fields, note, print_json
 _WORDS: Final = {"any": ANY_VERSION, "none": NO_STREAM, "exists": STREAM_EXISTS}
 _TIMELESS: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
-    "are only in their metadata. To get these, import the file into another stream"
+    "are only in their metadata. To use those times, import the file into another stream"
 )
 _MISREAD: Final = (
     "{} rows were imported by an earlier release, which misread their times. They keep those times and were not "
@@ -101,25 +101,25 @@ Examples:
     "file_format",
     type=click.Choice(["json", "jsonl", "csv", "tsv"]),
     help="Format of the file or standard input: a table, JSON, or jsonl, where each line is one value even if it is "
-    "an array.  [default: csv or tsv for a file of such a name or with named columns, else json; "
+    "an array.  [default: csv or tsv if the file extension or column options imply it, else json; "
     "jsonl for standard input]",
 )
 @click.option(
     "--deduplicate/--no-deduplicate",
     default=None,
-    help="Whether the same events sent again are stored once.  [default: from --file yes, from standard input no]",
+    help="Store the same events only once if they are sent again.  [default: on for --file, off for standard input]",
 )
 @click.option(
     "--growing",
     is_flag=True,
-    help="The file is still being written: hold back a last line without a line end until a later import.",
+    help="The file is still being written: leave an unfinished last line for a later import.",
 )
 @click.option(
     "--reuse-ids",
     "reuses_ids",
     is_flag=True,
-    help="Store events again that were deleted with their stream. Otherwise their ids are refused for 30 days, "
-    "because the append may be a late retry.",
+    help="Allow events that were deleted with their stream to be stored again. Otherwise their ids are "
+    "refused for 30 days, because the append may be a late retry.",
 )
 @table_options
 @target_options
@@ -242,19 +242,19 @@ def _records(
     """Parse `lines` in the format `form` into events. Raises click.UsageError if an option does not suit the format."""
     whole = common.event_type == "-"
     if common.event_id is not None:
-        raise click.UsageError("put ids into the lines (TYPE -), or leave them to --deduplicate")
+        raise click.UsageError("put ids into the lines (TYPE -), or let --deduplicate generate them")
     if form in {"csv", "tsv"}:
         table = table or TableForm()
         if whole != (table.type_column is not None):
             raise click.UsageError(
-                "give the TYPE of all events, or - and the column that has it: --type-column"
+                "pass either one TYPE for all events, or - as TYPE together with --type-column"
             )
         table = table._replace(separator="\t" if form == "tsv" else None)
         return read_table_events(lines, table, common, report.no_readings)
     if table is not None:
         raise click.UsageError("the options for columns apply only to a table: add --format csv")
     if whole and (common.metadata or common.tags):
-        raise click.UsageError("put ids into the lines (TYPE -), and for those metadata and tags as well")
+        raise click.UsageError("with TYPE -, put ids into the lines, and metadata and tags too")
     make = whole_event if whole else event_of(common)
     return read_json_events(lines, make, arrays=whole or form == "json", of_file=of_file)
 
@@ -291,7 +291,7 @@ def _show(result: Appended | None, count: int, known: int, report: Report, *, as
             | {"already_there": known}
             | {name: value for name, value in remarks.items() if value}
         )
-        # Delayed until success, because after an error stderr must be one JSON document.
+        # The warnings are printed only on success, because after an error stderr must be one JSON document.
         for warning in report.warnings:
             _warn(warning)
     elif result is None:

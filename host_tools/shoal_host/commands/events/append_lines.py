@@ -50,8 +50,8 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
 class Appender:
     """Appends events, and handles event ids that belong to a deleted stream.
 
-    With `reuses_ids`, deleted events are stored again. This applies only to the first deletion that an append runs
-    into: ids from any other deletion still raise EventDeleted.
+    With `reuses_ids`, deleted events are stored again. Only the first deletion that an append encounters is
+    overridden: ids that another deletion removed still raise EventDeleted.
     """
 
     def __init__(self, *, reuses_ids: bool) -> None:
@@ -226,7 +226,7 @@ class LineAppends:
             self._before() if error.outcome != "unknown" else f"{self._before()}, {self._unknown()}"
         )
         if self._can_be_sent_again and (self.count or error.outcome == "unknown"):
-            error.add_note("the whole file can be sent again, nothing is stored twice")
+            error.add_note("the whole file can be sent again: nothing is stored twice")
 
     def _name_lines(self, error: InvalidRequest) -> None:
         at = re.match(r"/events/(\d+)", error.pointer)
@@ -238,19 +238,19 @@ class LineAppends:
                 "the times of rows need feature level 2: update every node, then run `shoal cluster confirm`"
             )
         if isinstance(error, BodyTooLarge) and not at:
-            error.add_note("--batch sends fewer at once")
+            error.add_note("pass a smaller --batch to send fewer events at once")
 
     def _before(self) -> str:
         what = {0: "nothing was", 1: "1 event was"}.get(self.count, f"{self.count} events were")
         return f"{what} appended before this"
 
     def _unknown(self) -> str:
-        doubt = f"{_lines(self._sending)} may be stored or not"
+        doubt = f"{_lines(self._sending)} may or may not be stored"
         if self._can_be_sent_again:
             return doubt
         return (
             f"{doubt}: check before you send them again (whole events with an event_id of their own, "
-            "and those of --file, are never stored twice)"
+            "and events from --file, are never stored twice)"
         )
 
 

@@ -41,8 +41,8 @@ def delete(
     creates the stream again and continues its version numbers. Deleting a stream that does not exist is not an
     error.
 
-    With --json one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this or an earlier
-    delete was permanent, otherwise "soft". "existed" says whether there was anything to delete.
+    With --json it prints one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this delete
+    or an earlier one was permanent, otherwise "soft". "existed" says whether there was anything to delete.
     """
     if hard and not yes:
         if not sys.stdin.isatty():

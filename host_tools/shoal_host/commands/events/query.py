@@ -49,10 +49,10 @@ def query(
 ) -> None:
     """Show events of all streams, in the order of their positions.
 
-    An event must have one of the given types and all of the given tags (one is enough with --any-tag). Without
-    options, every event matches.
+    An event must have one of the given types and all of the given tags, or any of the tags with --any-tag.
+    Without options, every event matches.
 
-    With --json one document: {"events", "head", "next"}; pass "next" as --after to get the next page.
+    With --json it prints one document: {"events", "head", "next"}; pass "next" as --after to get the next page.
     """
     direction: Direction = "backward" if backward else "forward"
     selection = msgspec.structs.replace(selection, until=until)

@@ -62,7 +62,7 @@ def read(
 ) -> None:
     """Show the events of STREAM.
 
-    With --json one document: {"stream_id", "version", "events", "next"}.
+    With --json it prints one document: {"stream_id", "version", "events", "next"}.
     """
     direction: Direction = "backward" if backward else "forward"
     with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:

@@ -41,7 +41,9 @@ Examples:
 )
 @click.option("--max-count", type=click.IntRange(1, MAX_VERSION), help="How many events a stream may have.")
 @click.option(
-    "--max-bytes", type=Amount("size", SIZES_BYTES, "2G"), help="How much disk space they may take: 500M, 2G."
+    "--max-bytes",
+    type=Amount("size", SIZES_BYTES, "2G"),
+    help="How much disk space the events may take: 500M, 2G.",
 )
 @click.option("--name", type=NAME, help="Name of the policy; by default its pattern.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
@@ -61,12 +63,12 @@ def set_(
 
     In PATTERN `*` stands for any characters and `?` for one.
 
-    The limits apply to each stream separately, and its last event always stays. The command shows what will be
+    The limits apply to each stream separately, and a stream's last event is kept. The command shows what will be
     removed, and removal begins within seconds. --max-age applies only after the node's clock has been
-    synchronised for 24 hours, so give --max-bytes too for boards without a network.
+    synchronised for 24 hours, so pass --max-bytes too for boards without a network.
 
     All policies that match a stream apply, so the strictest one decides. On a terminal, the command asks before it
-    overrules another policy, and before it takes an age such as 6m as minutes. Otherwise it warns and proceeds.
+    overrules another policy, and before it reads an age such as 6m as minutes. Without a terminal, it only warns.
     """
     if max_age is None and max_count is None and max_bytes is None:
         raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")
@@ -75,7 +77,7 @@ def set_(
     others: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
     dangers = [] if max_age is None or max_age.warning is None else [max_age.warning]
     dangers += [
-        f"this policy overrules {_described(other)}: it can remove events which that one keeps"
+        f"this policy overrules {_described(other)}: it can remove events that the other policy keeps"
         for other in others
         if overrules(wanted, other)
     ]
@@ -113,7 +115,7 @@ def _delays(plan: RetentionPlan) -> list[str]:
     Earlier releases and test fakes leave `plan.notes` empty, so a default message is used for them.
     """
     if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
-        return ["age does not count yet: the node's clock has to be synchronised for 24 hours"]
+        return ["the age limit does not apply yet: the node's clock must first be synchronised for 24 hours"]
     return [*map(visible, plan.notes)]
 
 

@@ -36,7 +36,7 @@ Examples:
 @click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)
 @pattern_option
 @click.option(
-    "--before-version", type=click.IntRange(0, MAX_VERSION), help="Remove the events before this one."
+    "--before-version", type=click.IntRange(0, MAX_VERSION), help="Remove the events before this version."
 )
 @click.option(
     "--before",
@@ -75,13 +75,15 @@ def scavenge(
     Events that a subscription has not processed are kept for its retention_hold_max_ms (30 days by default),
     unless --force is given.
 
-    With --json one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by"};
+    With --json it prints one document: {"stream_id", "first_version", "events", "bytes", "left", "dry_run", "held_by"};
     with --pattern {"streams": [such documents], "uncovered": [streams that lack a snapshot], "next"}.
     """
     if (stream_id is None) == (pattern is None):
-        raise click.UsageError("name the streams with either STREAM or --pattern")
+        raise click.UsageError("select the streams with either STREAM or --pattern")
     if before_version is None and before is None and keep_versions is None:
-        raise click.UsageError("name the events to remove with --before, --before-version or --keep-versions")
+        raise click.UsageError(
+            "select the events to remove with --before, --before-version or --keep-versions"
+        )
 
     def remove(store: Store, *, preview: bool) -> Awaitable[Scavenged | ScavengedStreams]:
         call = (
@@ -134,7 +136,7 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
                 young = await store.streams.read_event(each.stream_id, each.first_version)
                 notes.append(
                     f"older events of {visible(each.stream_id)} stay because they come after version {young.version}, "
-                    f"which is dated {young.clock_time}. To remove it with them, use --before-version"
+                    f"which is dated {young.clock_time}. To remove it and the older events, pass --before-version"
                 )
     return notes
 

@@ -41,7 +41,9 @@ tag_option = click.option(
     metavar="TAG",
     help="Only events with this tag; repeat it to require several.",
 )
-any_tag_option = click.option("--any-tag", is_flag=True, help="One of the tags is enough.")
+any_tag_option = click.option(
+    "--any-tag", is_flag=True, help="Match events with any of the tags, instead of all of them."
+)
 pattern_option = click.option(
     "--pattern", type=NAME, metavar="PATTERN", help="Only streams that match; * is any text, ? one character."
 )

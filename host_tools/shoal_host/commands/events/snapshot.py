@@ -88,7 +88,7 @@ def save(target: Target, stream_id: str, *, version: int | None, data: str | Non
 
     async def save_it(store: Store) -> int:
         if data is not None and version is not None:
-            state = msgspec.Raw(data.encode())  # as it was typed, so that numbers keep all their digits
+            state = msgspec.Raw(data.encode())  # unparsed, so that numbers keep all their digits
             await store.snapshots.save(stream_id, version, state)
             return version
         folded = await store.aggregate(stream_id, at=version, finalize=False, exact=True)

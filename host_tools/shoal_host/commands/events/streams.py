@@ -20,9 +20,9 @@ Examples:
   shoal streams --pattern 'order-*-eu' --json
 """
 )
-@click.option("--prefix", default="", metavar="TEXT", help="Streams whose id begins with this.")
+@click.option("--prefix", default="", metavar="TEXT", help="Streams whose id begins with this prefix.")
 @pattern_option
-@click.option("--after", type=NAME, metavar="STREAM", help="Streams after this one.")
+@click.option("--after", type=NAME, metavar="STREAM", help="Streams whose id sorts after this id.")
 @click.option(
     "--count",
     type=click.IntRange(1, 10_000),
@@ -42,9 +42,9 @@ def streams(
     system: bool,
     as_json: bool,
 ) -> None:
-    """List the streams, sorted, with the version each is at.
+    """List the streams, sorted by id, with their current versions.
 
-    With --json one document: {"streams": [{"stream_id", "version"}], "next"}.
+    With --json it prints one document: {"streams": [{"stream_id", "version"}], "next"}.
     """
 
     async def listed(store: Store) -> StreamsPage:

@@ -45,7 +45,7 @@ def _time_format(_ctx: click.Context, _param: click.Parameter, form: str | None)
 
 _OPTIONS = (
     click.option(
-        "--type-column", type=NAME, metavar="COLUMN", help="Column with the events' types; TYPE is then -."
+        "--type-column", type=NAME, metavar="COLUMN", help="Column with the event types; pass - as TYPE."
     ),
     click.option(
         "--time-column",
@@ -64,7 +64,9 @@ _OPTIONS = (
         "For Unix times, their unit: seconds, milliseconds, microseconds or nanoseconds.",
     ),
     click.option(
-        "--time-zone", type=Zone(), help="Zone of times that name none: Europe/Berlin, UTC, +01:00."
+        "--time-zone",
+        type=Zone(),
+        help="Time zone for times that have no offset: Europe/Berlin, UTC, +01:00.",
     ),
     click.option(
         "--number-column",
@@ -72,7 +74,7 @@ _OPTIONS = (
         type=NAME,
         multiple=True,
         metavar="COLUMN",
-        help="Column that holds numbers, with * and ? for several; may be repeated. All others hold text.",
+        help="Column to read as numbers; * and ? are wildcards. May be repeated. Other columns are read as text.",
     ),
     click.option(
         "--decimal",

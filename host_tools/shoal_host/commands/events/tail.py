@@ -39,7 +39,7 @@ Examples:
     "--after",
     type=click.IntRange(0, MAX_VERSION),
     metavar="POSITION",
-    help="Begin after this position instead; 0 shows everything.",
+    help="Begin after this position instead of with the latest events; 0 shows everything.",
 )
 @click.option("--count", type=click.IntRange(1), help="Stop after this many events.")
 @target_options
@@ -55,13 +55,13 @@ def tail(
 ) -> None:
     """Show the latest events, then follow new ones until Ctrl-C.
 
-    Without STREAM it follows all streams. If the node stops responding, the command waits for it, and reports that
-    on stderr unless --json is given. With --json one event per line (NDJSON).
+    Without STREAM it follows all streams. If the node stops responding, the command waits, and reports the outage
+    on stderr unless --json is given. With --json it prints one event per line (NDJSON).
     """
     if stream_id is not None and selection != EventFilter(
         tags_match=selection.tags_match, since=selection.since
     ):
-        raise click.UsageError("give STREAM, or options that select among all streams, not both")
+        raise click.UsageError("pass either STREAM or options that filter all streams, not both")
 
     async def follow(store: Store) -> None:
         left = count

@@ -35,13 +35,13 @@ def app() -> None:
     default=10,
     show_default=True,
     metavar="SECONDS",
-    help="When to check that the program is still running.",
+    help="How long to wait before checking that the program is still running.",
 )
 @target_options
 def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> None:
     """Replace the program with the one in DIRECTORY.
 
-    DIRECTORY has a main.py, or an executable file named run. The packages in its requirements.txt are sent along;
+    DIRECTORY has a main.py, or an executable file named run. The packages in its requirements.txt are sent too;
     .git and virtual environments are not. If the program ends, its log is shown and the exit code is 1.
     """
     require_program(directory)

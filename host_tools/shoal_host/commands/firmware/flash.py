@@ -46,10 +46,12 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
     "node_ids",
     metavar="NAME",
     multiple=True,
-    help="The board that a card is for; once for each card.",
+    help="The board that a card is for; repeat it for each card.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask before erasing a card or file.")
-@click.option("--any-disk", is_flag=True, help="Do not ask again about a fixed disk, or one of over 256 GiB.")
+@click.option(
+    "--any-disk", is_flag=True, help="Skip the extra confirmation for a fixed disk or a disk over 256 GiB."
+)
 @ca_dir_option
 @json_option
 def flash(
@@ -66,14 +68,15 @@ def flash(
 ) -> None:
     """Write an image to SD cards, and verify them. Without arguments, list the disks that could be written.
 
-    A DEVICE is a whole disk or an image file. With --count and one DEVICE, you swap the cards in that reader, or
-    get numbered files. Disks that are mounted or otherwise in use are always refused.
+    A DEVICE is a whole disk or an image file. With --count and one DEVICE, you are asked to swap the cards in that
+    reader; if DEVICE is a file, numbered files are written. Disks that are mounted or otherwise in use are
+    always refused.
     """
     if image is None and file is None:
         _list_disks(as_json=as_json)
         return
     if image is None or not devices:
-        raise click.UsageError("name an IMAGE and a DEVICE; `shoal flash` alone lists the devices")
+        raise click.UsageError("pass an IMAGE and a DEVICE; `shoal flash` alone lists the devices")
     paths = _paths(image, devices, count or max(len(devices), len(node_ids)))
     if file is None and (len(paths) > 1 or node_ids):
         raise click.UsageError("add --provision FILE, so that each card gets its own name and keys")
@@ -133,7 +136,7 @@ def _list_disks(*, as_json: bool) -> None:
 def _paths(image: Path, devices: Sequence[Path], count: int) -> list[Path]:
     """Return the device or file to write for each card. All paths are validated before any card is written."""
     if len(devices) not in {1, count} or len({path.resolve() for path in devices}) < len(devices):
-        raise click.UsageError("name one DEVICE for all cards, or a different one for each")
+        raise click.UsageError("pass one DEVICE for all cards, or a different DEVICE for each card")
     paths, first = list(devices), devices[0]
     if len(devices) < count:
         paths = (
@@ -143,7 +146,7 @@ def _paths(image: Path, devices: Sequence[Path], count: int) -> list[Path]:
         )
     for path in paths:
         if path.exists() and path.samefile(image):
-            raise Failure(f"{path} is the image itself: name another file", USAGE)
+            raise Failure(f"{path} is the image itself: choose another file", USAGE)
         examine(path)
     return paths
 

@@ -92,7 +92,9 @@ def build(
 
     output, started_s = output or Path(f"build/{board}.img"), time.monotonic()
     if output.exists() and not output.is_file():
-        raise click.BadParameter("name a file; `shoal flash` writes cards", param_hint="--output")
+        raise click.BadParameter(
+            "pass a regular file; to write a card, use `shoal flash`", param_hint="--output"
+        )
     with steps(quiet=as_json) as step:
         build_image(
             new_release(board, version),
@@ -125,13 +127,13 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
     """
     output, keys = _prepare(output or file.with_suffix(".raucb")), keys or development_keys()
     if output.exists() and output.samefile(file):
-        raise click.BadParameter("name another file than the image", param_hint="--output")
+        raise click.BadParameter("this is the image itself: choose another file", param_hint="--output")
     make_bundle(file, keys, output)
     remember_version(file)
     _show_bundle(output, keys, as_json=as_json)
     if read_manifest(card_layout(), file).keyring != read_certificates(keys).keyring:
         note(
-            "The image was built before a rotation, so it still trusts the replaced keys. Rebuild it to revoke them."
+            "The image was built before a key rotation, so it still trusts the replaced keys. Rebuild to revoke them."
         )
 
 
@@ -143,14 +145,16 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
 def sign(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -> None:
     """Sign a bundle again, for boards that trust other keys.
 
-    Afterwards these boards trust the keys that the bundle's image was built with. The old signature is not checked:
-    `shoal image inspect` does that.
+    A board that installs the bundle then trusts the keys built into the image. The old signature is not
+    checked: use `shoal image inspect` for that.
     """
     output, keys = _prepare(output or file), keys or development_keys()
     sign_bundle(file, keys, output)
     _show_bundle(output, keys, as_json=as_json)
     if not as_json:
-        note("A board that installs it will trust the keys that its image was built with, whoever signed it.")
+        note(
+            "A board that installs the bundle will trust the keys built into the image, whoever signed the bundle."
+        )
 
 
 @image.command(
@@ -164,7 +168,7 @@ def inspect(file: Path, *, keys: Path | None, as_json: bool) -> None:
     """Check an image or a bundle, and show what it is.
 
     A bundle must be signed with --keys, or by default with your development keys. An image is checked against keys only
-    if --keys is given, and must then trust them.
+    if --keys is given, and the image must then trust those keys.
     """
     with file.open("rb") as opened:
         is_bundle = file.suffix == ".raucb" or opened.read(len(_SQUASHFS)) == _SQUASHFS
@@ -180,7 +184,7 @@ def inspect(file: Path, *, keys: Path | None, as_json: bool) -> None:
 
 def _prepare(output: Path) -> Path:
     if output.exists() and not output.is_file():
-        raise click.BadParameter("name a regular file", param_hint="--output")
+        raise click.BadParameter("pass a regular file", param_hint="--output")
     output.parent.mkdir(parents=True, exist_ok=True)
     return output
 
@@ -224,7 +228,7 @@ def _show(file: Path, *, as_json: bool) -> None:
             f"the provisioning block of {file} is damaged ({error}): provision it again", DAMAGED
         ) from error
     release, name = manifest.release, None if provisioning is None else provisioning.node_id
-    # Not for a device: hashing a card would take an hour.
+    # Only files are hashed, because hashing a whole card would take an hour.
     digest = sha256_of(file) if file.is_file() else None
     if as_json:
         facts = {"bytes": manifest.size, "used_bytes": used, "development": is_development(manifest.keyring)}

@@ -27,8 +27,8 @@ def keys() -> None:
 def init(directory: Path, *, as_json: bool) -> None:
     """Make a root, an intermediate and a release key in a new directory.
 
-    The release key signs bundles, the intermediate key replaces the release key, and the root key replaces any key.
-    Git ignores the directory.
+    The release key signs bundles, the intermediate key can replace the release key, and the root key can replace any
+    key. Git ignores the directory.
     """
     create_keys(directory)
     _show(directory, as_json=as_json)

@@ -55,7 +55,7 @@ _allow_outage: Final = click.option(
 _store_url: Final = click.option(
     "--store-url",
     metavar="URL",
-    help="If --url is a repair port: the board's usual address, unless that has port 4589.",
+    help="The board's usual address. Needed only if --url is a repair port and the usual port is not 4589.",
 )
 
 
@@ -73,7 +73,7 @@ def ota() -> None:
 @click.option(
     "--no-reboot",
     is_flag=True,
-    help="Only install it. The same command without this option restarts the board.",
+    help="Only install the update. The same command without this option restarts the board.",
 )
 @_allow_outage
 @_store_url
@@ -114,7 +114,7 @@ def _single(*, target: Target, store_url: str | None, allow_outage: bool) -> Sin
 @ota.command(epilog="\b\nExamples:\n  shoal ota confirm --url https://barn.local:4589\n")
 @target_options
 def confirm(*, target: Target, as_json: bool) -> None:
-    """Keep the version that a board is trying, without its checks.
+    """Keep the version that a board is trying, without health checks.
 
     A board normally confirms a new version by itself, once its health checks pass. The feature level does not change:
     see `shoal cluster confirm`.
@@ -177,7 +177,7 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
         "--back-to",
         type=NAME,
         metavar="VERSION",
-        help="Instead of bundles: the previous version, which the boards still have.",
+        help="Go back to the previous version, which the boards still have, instead of installing bundles.",
     )
     watch = click.option(
         "--watch",
@@ -186,7 +186,7 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
         default=30,
         show_default=True,
         metavar="SECONDS",
-        help="How long each updated board has to keep running before the next one begins.",
+        help="How long each updated board must keep running before the next board is updated.",
     )
     return bundles(back_to(watch(_force(_allow_outage(target_options(command))))))
 
@@ -198,7 +198,7 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def rollout(**options: Any) -> None:
     """Update a cluster one board at a time, the leader last.
 
-    Name one BUNDLE for each kind of board. The rollout stops at the first board that falls back.
+    Pass one BUNDLE for each kind of board. The rollout stops at the first board that falls back.
     """
     _roll_out(resume=False, **options)
 
@@ -208,7 +208,7 @@ def rollout(**options: Any) -> None:
 def resume(**options: Any) -> None:
     """Continue a paused or interrupted rollout, from any machine.
 
-    Name its bundles and options again. If another command is still running the rollout, that command stops.
+    Pass the same bundles and options again. If another command is still running the rollout, that command stops.
     """
     _roll_out(resume=True, **options)
 
