@@ -172,7 +172,7 @@ class Service:
         if route.offers:
             call.media = negotiation.response_type(request.headers.get("Accept"), route.offers)
         response = await route.handler(call, query)
-        # A large response is sent only here, so that the handler has already freed the objects that it encoded.
+        # Send a large response only after its handler has returned, so that the handler's objects are freed first.
         if isinstance(response, Paced):
             await call.send(response)
         return response
@@ -197,7 +197,7 @@ class Service:
                 check_subscription_name(value, self._limits)
             elif name == "store" and not valid_store_name(value):
                 raise InvalidRequest(
-                    "a store's name is 1 to 64 letters, digits, '_', '.' or '-', not beginning with '.' or '-'",
+                    "a store name must be 1 to 64 letters, digits, '_', '.' or '-', not beginning with '.' or '-'",
                     pointer="store",
                 )
         return ids

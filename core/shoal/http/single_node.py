@@ -80,6 +80,6 @@ class SingleNode:
 
 def _refuse() -> NoReturn:
     raise InvalidRequest(
-        "this node is not in a cluster: to add others, start it with mode = cluster and a certificate for its own "
-        "cluster id and node id; its data is kept"
+        "this node is not in a cluster: to add nodes, restart it with mode = cluster and a certificate for its "
+        "current cluster id and node id; its data is kept"
     )

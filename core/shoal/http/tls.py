@@ -18,7 +18,9 @@ def load_certificate(certificate: Path, key: Path) -> ssl.SSLContext:
     try:
         context.load_cert_chain(certificate, key)
     except (OSError, ssl.SSLError) as error:
-        advice = f"{certificate} and {key} are not a certificate and its key, as PEM with Unix or Windows line ends"
+        advice = (
+            f"{certificate} and {key} must be a PEM certificate and its key, with Unix or Windows line ends"
+        )
         raise ConfigError(
             "http.tls_cert", f"{advice}: {_encoding_error(certificate, key) or error}"
         ) from error

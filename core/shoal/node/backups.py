@@ -71,8 +71,8 @@ class Backups:
         opened.callback(exporter.close)
         head = self._head(before)
         cursor = None if before is None else encode_cursor(before.stores)
-        # Begin after a commit, because committed events need not be read in one transaction. Run on the writer's
-        # thread, so that no store can be dropped meanwhile.
+        # Commit first: the events in the database can then be read in many small transactions. `begin` runs on the
+        # writer's thread, so that no store can be dropped meanwhile.
         await _uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
             _require_continued(exporter.manifest, before)
@@ -105,8 +105,8 @@ class Backups:
             return BackupHead(shoal.__version__, made_us, history)
         if before.history != history:
             raise InvalidRequest(
-                f"{before.base_name} is a backup of another node or cluster, or this one was restored or recovered "
-                "since: make a whole backup, without --since",
+                f"{before.base_name} is a backup of another node or cluster, or this node has since been restored "
+                "or recovered: make a full backup, without --since",
                 pointer="since",
             )
         return BackupHead(shoal.__version__, made_us, history, before.base, before.base_name)
@@ -132,14 +132,14 @@ def _require_continued(manifest: Manifest, before: Since) -> None:
     """Raises Unavailable or InvalidRequest if the databases lack anything that the previous backup has."""
     if manifest.index < before.index:
         raise Unavailable(
-            f"this node does not yet have everything that is in {before.base_name}: use another one, or try again "
-            "later"
+            f"this node does not yet have everything that is in {before.base_name}: back up another node, or "
+            "try again later"
         )
     had = {store.key: store.after for store in before.stores}
     for store in manifest.stores:
         if store.after != had.get(store.key, 0):
             raise InvalidRequest(
-                f"the events of store {store.name} are not those that {before.base_name} has: make a whole backup, "
+                f"the events of store {store.name} do not match those in {before.base_name}: make a full backup, "
                 "without --since",
                 pointer="since",
             )
@@ -171,8 +171,8 @@ def _spooled(
 ) -> Generator[bytes, None, None]:
     """Spool all parts to a temporary file, then yield them. If the disk fills up, yield the rest without spooling.
 
-    A slow receiver is harmless in that case, because a node with a full disk accepts no appends, so its write-ahead
-    logs do not grow.
+    A slow receiver then keeps the read transaction open. This is harmless, because a node with a full disk accepts no
+    appends, so its write-ahead logs do not grow.
     """
     left: Iterator[bytes] = iter(())
     with SpooledTemporaryFile(IN_MEMORY_BYTES, dir=directory) as file:

@@ -62,7 +62,7 @@ class ClockWatch:
 
     def _save(self) -> None:
         observed = self._steady.observed
-        # Too little progress to be worth a disk write.
+        # A clock that has been steady only briefly is not worth a disk write.
         if observed is not None and observed.steady_ms < FIRST_SAVE_MS:
             observed = None
         if observed != self._saved:

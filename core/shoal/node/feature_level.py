@@ -60,7 +60,9 @@ class FeatureLevel:
         self._changes.require_leader()
         status = self.status()
         if level != status.latest:
-            raise InvalidRequest(f"this release confirms feature level {status.latest} only", pointer="level")
+            raise InvalidRequest(
+                f"this release can confirm only feature level {status.latest}", pointer="level"
+            )
         if status.confirmed == level:
             return
         if status.waits_for:

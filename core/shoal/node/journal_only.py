@@ -72,7 +72,7 @@ class JournalOnly:
             m for m in core.configuration.members if not m.witness and m.node_id != self._driver.own.node_id
         ]
         ask = ", ".join(f"{m.node_id} ({m.url})" if m.url else m.node_id for m in others) or "another node"
-        what = "this node is a witness: it keeps the journal for the others, and no stores"
+        what = "this node is a witness: it keeps only the journal and has no stores"
         raise Unavailable(f"{what if core.is_witness else self.status}. Ask {ask}")
 
     @property
@@ -92,8 +92,8 @@ class JournalOnly:
     def _accepts(self, message: Message) -> bool:
         """Return whether there is space for a leader's message in memory or, on a witness, in the journal.
 
-        A message that does not fit is dropped up front, because a journal write that waited for space would delay the
-        votes queued behind it.
+        A message that does not fit is dropped rather than queued. Its journal write would wait for space, and would
+        delay any vote that has to be written after it.
         """
         if not isinstance(message, Append):
             return True
@@ -110,5 +110,5 @@ class JournalOnly:
                 "%s",
                 self.status or "the witness has free space again",
             )
-        # Accept a new leader's internal entries even when full. They are small, and it cannot serve until they commit.
+        # Even a full witness accepts Raft's own small entries, because a new leader cannot serve until they commit.
         return not (full and any(entry.kind == NORMAL for entry in message.entries))

@@ -147,7 +147,7 @@ class RaftLeadership:
                 if self._driver.core.is_alone and not self.made.done():
                     fail(self.made, error)
                     return
-                _log.warning("not all configured stores could be created, trying again: %s", error)
+                _log.warning("not all configured stores could be created; trying again: %s", error)
                 await asyncio.sleep(RETRY_S)
             else:
                 resolve(self.made, None)

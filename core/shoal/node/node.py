@@ -359,7 +359,10 @@ class Node:
             importer.finish(self._journal)
         except (TransferRefused, DiskFull) as error:
             importer.close()
-            _log.warning("the copy cannot be used now, the next start tries again: %s", error)
+            _log.warning(
+                "the copy of the databases cannot be used now and will be retried at the next start: %s",
+                error,
+            )
 
     @property
     def leads(self) -> bool:

@@ -64,7 +64,7 @@ def restore(
         except DiskFull as error:
             free = dependencies.files.free_bytes(config.data_dir)
             raise DiskFull(
-                f"{config.data_dir} has no space for the backup, only {free:,} bytes are free: free some space, "
+                f"{config.data_dir} has no space for the backup; only {free:,} bytes are free: free some space, "
                 "then start the same command again"
             ) from error
         except TransferRefused as error:
@@ -127,7 +127,7 @@ def _require_understood(backup: BackupFile) -> None:
     manifest = ChunkReader().read(next(backup.chunks()))
     if not isinstance(manifest, Manifest) or not understands(manifest):
         raise StorageError(
-            f"{backup.path} was made by shoal {backup.head.release}, whose databases this release does not know: "
+            f"{backup.path} was made by shoal {backup.head.release}, whose database format this release cannot read: "
             "install that release or a later one"
         )
 

@@ -91,7 +91,7 @@ class SharedClock:
         """Use the time that an operator gives, unless the machine's clock is synchronised. Raises InvalidRequest."""
         if not is_plausible(time_us):
             raise InvalidRequest(
-                "that cannot be the current time: check the clock of the machine that sent it",
+                "the given time is implausible: check the clock of the machine that sent it",
                 pointer="/time",
             )
         if self._clock.wall().quality != "ntp":
@@ -160,7 +160,7 @@ class SharedClock:
             self.on_new(known)
             who = f"{known.known_by} reports" if known.hops else "an operator reports"
             _log.info(
-                "this node's clock is not synchronised; %s that it is %s",
+                "this node's clock is not synchronised; %s that the time is %s",
                 who,
                 timestamp(self.wall().epoch_us),
             )

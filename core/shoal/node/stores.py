@@ -86,7 +86,7 @@ class Stores:
         found = self._open.get(name)
         if found is None and not self._leadership.serves and self._is_configured(name):
             raise NoLeader(
-                f"store {name!r} is not here yet: this node has not caught up; try again", store=name
+                f"store {name!r} is not available yet: this node has not caught up; try again", store=name
             )
         if found is None:
             raise NotFound(f"store {name!r} does not exist", store=name)
@@ -104,13 +104,15 @@ class Stores:
         """
         if not valid_store_name(name):
             raise InvalidRequest(
-                "a store's name is letters, digits, '_', '.' or '-', up to 64", pointer="store"
+                "a store name must be 1 to 64 letters, digits, '_', '.' or '-'", pointer="store"
             )
         if name not in self._open:
             most, fit = self._config.http.max_stores, stores_that_fit()
             if len({*self._open, *self._making}) >= min(most, fit):
-                why = "" if most <= fit else ": no more files may be open, raise `ulimit -n` of this process"
-                raise InvalidRequest(f"at most {min(most, fit)} stores{why}", pointer="store")
+                why = "" if most <= fit else " because of its open file limit: raise `ulimit -n`"
+                raise InvalidRequest(
+                    f"this node can have at most {min(most, fit)} stores{why}", pointer="store"
+                )
             self._making[name] += 1  # so that concurrent calls count this store towards the limit
             try:
                 await self.make(name)

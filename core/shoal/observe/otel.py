@@ -93,7 +93,7 @@ def attach_opentelemetry(node_id: str) -> Export:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
-        advice = f"opentelemetry needs `pip install 'shoal[otel]'` ({error}), or remove it from the list"
+        advice = f"cannot load opentelemetry ({error}): run `pip install 'shoal[otel]'`, or remove it from the list"
         raise ConfigError("telemetry_handlers", advice) from error
     defaults = Resource.create({"service.name": "shoald", "service.instance.id": node_id})
     resource = defaults.merge(OTELResourceDetector().detect())  # environment variables take precedence

@@ -87,7 +87,7 @@ class Acceptor:
         except (BlockingIOError, InterruptedError, ConnectionAbortedError):
             return  # the connection has already closed
         except OSError as error:
-            _log.warning("no connection could be accepted, trying again: %s", error)
+            _log.warning("cannot accept connections; trying again: %s", error)
             asyncio.get_running_loop().remove_reader(listening)
             self._spawn(self._pause(listening))
             return
@@ -115,7 +115,7 @@ class Acceptor:
                 )
         except (OSError, TimeoutError) as error:
             self._unproven.pop(link, None)
-            _log.debug("no TLS with %s: %s", link.address, error)
+            _log.debug("the TLS handshake with %s failed: %s", link.address, error)
 
     def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)

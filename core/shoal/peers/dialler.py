@@ -112,8 +112,7 @@ class Dialler:
     def responds(self) -> bool:
         """Whether the peer is connected and has sent something within `SILENT_MS` plus a round trip.
 
-        This call also pings a quiet peer, so that a caller that polls does not see the peer as down because of one late
-        pong.
+        Also sends an extra ping to a quiet peer, so that a single late pong does not make the peer appear down.
         """
         if self.control is None or not self.control.ready:
             return False
@@ -159,7 +158,7 @@ class Dialler:
                 broken = broken or link.was_ready
                 if link.was_ready and link.age_ticks:
                     failures = 0
-                    continue  # reconnect at once, since a refusal would show that the peer has exited
+                    continue  # reconnect at once, to learn quickly whether the peer has exited
             elif refused and broken:
                 broken = False
                 if not bulk:

@@ -22,7 +22,7 @@ FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 VALUE_BYTES_MAX: Final = 640 * 1024 * 1024
 """The maximum size of a value that spans several frames.
 
-Such values occur because a node may have stored larger entries while standalone than a cluster accepts.
+A node that used to be standalone may have log entries that are too large for one frame.
 """
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
@@ -55,7 +55,7 @@ def unpack(value: Any, kind: Any) -> Any:
     try:
         return msgspec.convert((value,), _holder_of(kind), builtin_types=(bytes,)).value
     except (msgspec.ValidationError, UnicodeError, RecursionError, OverflowError) as error:
-        raise FrameError(f"not a message of this protocol: {error}") from None
+        raise FrameError(f"invalid peer message: {error}") from None
 
 
 @cache
@@ -74,7 +74,7 @@ def encode(value: Any) -> bytes:
         flags, value = _CONTROL, value.value
     body = cbor2.dumps(value)
     if len(body) > VALUE_BYTES_MAX:
-        raise FrameError(f"a value of {len(body)} bytes, at most {VALUE_BYTES_MAX} can be sent")
+        raise FrameError(f"a value of {len(body)} bytes is too large: at most {VALUE_BYTES_MAX} can be sent")
     if len(body) >= FRAME_BYTES_MAX:
         return b"".join(_pieces(body, flags))
     if len(body) > COMPRESS_BYTES_MIN:
@@ -139,15 +139,15 @@ class Decoder:
 
     def _check(self, length: int, flags: int) -> None:
         if not 1 < length <= self.bytes_max:
-            raise FrameError(f"a frame of {length} bytes, allowed are 2 to {self.bytes_max}")
+            raise FrameError(f"a frame has {length} bytes, but must have 2 to {self.bytes_max}")
         if flags > _LZ4 | _CONTROL | _CONTINUED or (flags & _LZ4 and (flags & _CONTINUED or self._begun)):
-            raise FrameError(f"a frame with flags {flags} that are unknown or cannot be combined")
+            raise FrameError(f"a frame's flags ({flags}) are unknown or cannot be combined")
 
     def _begin(self, piece: bytes) -> None:
         """Buffer a piece of a value that continues in the next frame."""
         self._begun_bytes += len(piece)
         if self.bytes_max < FRAME_BYTES_MAX or self._begun_bytes > VALUE_BYTES_MAX:
-            raise FrameError(f"a value that continues after {self._begun_bytes} bytes")
+            raise FrameError(f"a value is too large: it continues after {self._begun_bytes} bytes")
         self._begun.append(piece)
 
     def _ended(self, piece: bytes) -> bytes:
@@ -163,17 +163,19 @@ class Decoder:
         try:
             value = cbor2.loads(body, max_depth=DEPTH_MAX, allow_indefinite=False, **_NO_TAGS)
         except (cbor2.CBORError, ValueError, TypeError, OverflowError, RecursionError) as error:
-            raise FrameError(f"a frame that is not valid CBOR within the limits: {error}") from None
+            raise FrameError(f"a frame is not valid CBOR or exceeds the limits: {error}") from None
         return ControlMessage(value) if flags & _CONTROL else value
 
     def _decompressed(self, block: bytes) -> bytes:
         size = _SIZE.unpack_from(block)[0] if len(block) > _SIZE.size else 0
         if not 0 < size <= min(self.bytes_max, _LZ4_RATIO_MAX * len(block)):
-            raise FrameError(f"a block of {len(block)} bytes that claims to hold {size}")
+            raise FrameError(
+                f"an LZ4 block of {len(block)} bytes declares an invalid uncompressed size of {size}"
+            )
         try:
             raw: bytes = lz4.block.decompress(block)
         except (lz4.block.LZ4BlockError, ValueError) as error:
-            raise FrameError(f"a damaged block of LZ4: {error}") from None
+            raise FrameError(f"an LZ4 block is damaged: {error}") from None
         return raw
 
 

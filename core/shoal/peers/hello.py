@@ -40,9 +40,9 @@ SAME_NAME: Final = "same-name"
 class Hardware(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a node's machine by `digests` of its serial numbers (shoal.system.hardware).
 
-    `digests` is empty in a container. `waits` means that the node has learned that its hardware has changed, and
-    `accepted` means that an operator has confirmed the change. If an operator has just used this node to confirm the
-    hardware change of another node, `accepts` contains that other node's digests.
+    `digests` is empty in a container. `waits` is true if the node has detected a change of its hardware, and `accepted`
+    is true once an operator has confirmed the change. `accepts` contains the digests of a peer whose hardware change an
+    operator has just confirmed through this node.
     """
 
     digests: tuple[bytes, ...] = ()
@@ -147,13 +147,13 @@ class PeerSeen(msgspec.Struct, frozen=True):
 def objection_to(hello: Hello, subject: Subject) -> Refusal | None:
     """A refusal if the hello is invalid or does not match the certificate's `subject`, otherwise None."""
     if hello.version != PROTOCOL_VERSION:
-        detail = f"it speaks version {hello.version} of the protocol, this node {PROTOCOL_VERSION}: update the older"
+        detail = f"protocol version {hello.version} does not match version {PROTOCOL_VERSION}: update the older node"
         return Refusal("version", detail)
     if (hello.cluster_id, hello.node_id) != (subject.cluster_id, subject.node_id):
         detail = f"its hello does not match its certificate, which is for {subject.node_id} of {subject.cluster_id}"
         return Refusal("not-as-certified", detail)
     if not _sane(hello):
-        return Refusal("malformed", "a field of its hello is over its limit")
+        return Refusal("malformed", "a field of the hello message is over its limit")
     return None
 
 

@@ -79,7 +79,7 @@ def load_peers(data_dir: Path) -> tuple[KnownPeer, ...]:
             raise ValueError("it is too large")
         file = msgspec.json.decode(path.read_bytes(), type=_File)
         if file.format != _FORMAT:
-            raise ValueError(f"it has format {file.format}, this release reads {_FORMAT}")
+            raise ValueError(f"it has format {file.format}, but this release reads only format {_FORMAT}")
     except FileNotFoundError:
         return ()
     except (OSError, ValueError, RecursionError) as error:
@@ -118,7 +118,7 @@ def next_boot(data_dir: Path, above: int = 0) -> int:
     except FileNotFoundError:
         before = 0
     except ValueError:
-        _log.warning("%s holds no number: nodes that know this one may ignore its beacons", path)
+        _log.warning("%s contains no valid boot counter, so peers may ignore this node's beacons", path)
         before = 0
     boots = max(before, above) + 1 if 0 <= before < 2**62 else above + 1
     write_durably(path, b"%d\n" % boots)

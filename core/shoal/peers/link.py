@@ -141,9 +141,9 @@ class Link(asyncio.Protocol):
         if self._protocol == ENROLMENT and not self.dialled:
             self._hand_over()
         elif self.subject is None:
-            self.end("it has no certificate")
+            self.end("the peer has no certificate")
         elif self.subject.cluster_id != self._owner.cluster_id:
-            self.end(f"it is of cluster {self.subject.cluster_id!r}")
+            self.end(f"the peer belongs to cluster {self.subject.cluster_id!r}")
         elif self._protocol == PEERS:
             self._send_control(self._owner.link_hello())
         elif self._protocol == HTTP and not self.dialled:
@@ -205,7 +205,7 @@ class Link(asyncio.Protocol):
                 self._transport.abort()
         elif not self.ready:
             if self.age_ticks > HELLO_TICKS:
-                self.end("it has not sent a hello")
+                self.end("the peer has not sent a hello message")
         elif self._silent_ticks > SILENT_TICKS:
             self.end("it is silent")
         elif self._silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
@@ -243,7 +243,7 @@ class Link(asyncio.Protocol):
         elif self.ready and not self.dialled and self.peer is not None:
             self._owner.link_received(self.peer.hello.node_id, value)
         else:
-            raise FrameError("a message where none is expected")
+            raise FrameError("the peer sent an unexpected message")
 
     def _on_control_message(self, message: AnyControlMessage) -> None:
         if isinstance(message, Hello) and self.peer is None:
@@ -259,7 +259,7 @@ class Link(asyncio.Protocol):
         elif isinstance(message, Pong) and self.ready and self.dialled:
             self._owner.link_pong(self, message)
         else:
-            raise FrameError(f"a {type(message).__name__.lower()} where none is expected")
+            raise FrameError(f"the peer sent an unexpected {type(message).__name__.lower()} message")
 
     def _on_hello(self, hello: Hello) -> None:
         assert self.subject is not None  # noqa: S101 - without one, connection_made has ended it
@@ -288,7 +288,7 @@ class Link(asyncio.Protocol):
         assert self._transport is not None  # noqa: S101 - set when the connection was made
         make = self._owner.link_handler(self, self._protocol)
         if make is None:
-            self.end(f"{self._protocol} is not available to it")
+            self.end(f"{self._protocol} is not available to this peer")
             return
         other = make()
         self.handed_over = True

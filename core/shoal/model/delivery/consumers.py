@@ -60,7 +60,8 @@ class Consumers:
         if consumer is None:
             if len(self._known) >= MAX_CONSUMERS:
                 raise TooBusy(
-                    f"the subscription has {MAX_CONSUMERS} consumers already", retry_after_ms=30_000
+                    f"the subscription has reached its limit of {MAX_CONSUMERS} consumers",
+                    retry_after_ms=30_000,
                 )
             consumer = self._known[name] = _Consumer()
         if consumer.busy:

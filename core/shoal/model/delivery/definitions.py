@@ -65,7 +65,9 @@ def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -
     a single event type as a list of that type, and "all" as "any" if there is only one tag.
     """
     if type not in _TYPES:
-        raise InvalidRequest(f"type is one of {', '.join(_TYPES)}, not {_describe(type)}", pointer="/type")
+        raise InvalidRequest(
+            f"type must be one of {', '.join(_TYPES)}, not {_describe(type)}", pointer="/type"
+        )
     encoded = _encode(_CHECKS[type](selector, limits))
     if len(encoded) > limits.selector_bytes:
         raise _too_large(limits)
@@ -95,7 +97,7 @@ def join_options(options: Any, **named: Any) -> dict[str, Any]:
         raise InvalidRequest(f"options must be a mapping, not {_describe(options)}", pointer="/options")
     for name in options:
         if named.get(name) is not None:
-            raise InvalidRequest(f"{name} is given twice, by name and in the options", pointer=f"/{name}")
+            raise InvalidRequest(f"{name} is given both as an argument and in options", pointer=f"/{name}")
     return {**named, **options}
 
 
@@ -108,14 +110,14 @@ def _check_option(name: Any, value: Any) -> Any:
     if name in _CHOICES:
         if value not in _CHOICES[name]:
             known = ", ".join(_CHOICES[name])
-            raise InvalidRequest(f"{name} is one of {known}, not {_describe(value)}", pointer=f"/{name}")
+            raise InvalidRequest(f"{name} must be one of {known}, not {_describe(value)}", pointer=f"/{name}")
         return value
     return _CHECKED_OPTIONS[name](value)
 
 
 def _check_ordered(value: Any) -> bool:
     if type(value) is not bool:
-        raise InvalidRequest(f"ordered is true or false, not {_describe(value)}", pointer="/ordered")
+        raise InvalidRequest(f"ordered must be true or false, not {_describe(value)}", pointer="/ordered")
     return value
 
 
@@ -124,7 +126,7 @@ def _check_backoff(value: Any) -> tuple[int, ...]:
         raise InvalidRequest(f"backoff_ms must be a list, not {_describe(value)}", pointer="/backoff_ms")
     if len(value) > _BACKOFFS:
         raise InvalidRequest(
-            f"backoff_ms has {len(value)} pauses, {_BACKOFFS} are allowed", pointer="/backoff_ms"
+            f"backoff_ms has {len(value)} delays, but at most {_BACKOFFS} are allowed", pointer="/backoff_ms"
         )
     return tuple(_check_whole(each, 0, _DAY_MS, f"backoff_ms/{index}") for index, each in enumerate(value))
 
@@ -156,7 +158,7 @@ def _check_start(value: Any) -> Beginning | int:
         return cast("Beginning", value)
     if type(value) is not int or not 0 <= value <= MAX_VERSION:
         raise InvalidRequest(
-            f"start_from is beginning, end or a position from 0 to {MAX_VERSION}, not {_describe(value)}",
+            f"start_from must be 'beginning', 'end' or a position from 0 to {MAX_VERSION}, not {_describe(value)}",
             pointer="/start_from",
         )
     return value
@@ -164,7 +166,10 @@ def _check_start(value: Any) -> Beginning | int:
 
 def _check_all(selector: Any, _limits: Limits) -> None:
     if selector is not None:
-        raise InvalidRequest(f"type all takes no selector, not {_describe(selector)}", pointer=_SELECTOR)
+        raise InvalidRequest(
+            f"a subscription of type 'all' takes no selector, but got {_describe(selector)}",
+            pointer=_SELECTOR,
+        )
 
 
 def _check_stream(selector: Any, limits: Limits) -> Any:
@@ -178,7 +183,7 @@ def _check_event_types(selector: Any, limits: Limits) -> Any:
         return selector
     if not 0 < len(selector) <= limits.query_items:
         raise InvalidRequest(
-            f"selector has {len(selector)} types, 1 to {limits.query_items} are allowed", pointer=_SELECTOR
+            f"selector has {len(selector)} types, but must have 1 to {limits.query_items}", pointer=_SELECTOR
         )
     for index, event_type in enumerate(selector):
         check_event_type(event_type, limits, f"{_SELECTOR}/{index}")
@@ -209,7 +214,8 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
     """Check a payload selector. `encode_value` refuses any non-JSON value and reports its location."""
     if not isinstance(selector, Mapping) or not selector:
         raise InvalidRequest(
-            f"selector must be an object with keys of the data, not {_describe(selector)}", pointer=_SELECTOR
+            f"selector must be a non-empty object of data fields to match, not {_describe(selector)}",
+            pointer=_SELECTOR,
         )
     _check_count(selector, limits)
     limits = msgspec.structs.replace(limits, depth=min(limits.depth, MOST_DEPTH))
@@ -220,7 +226,7 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
     for key in value:
         if key.startswith(OPERATOR_PREFIX):
             raise InvalidRequest(
-                f"{key[:80]!r} must be nested under a key of the data",
+                f"the operator {key[:80]!r} must be nested under the field that it tests",
                 pointer=f"{_SELECTOR}/{escape_key(key)}",
             )
     return _members(value, _SELECTOR)
@@ -253,7 +259,7 @@ def _member(value: Any, pointer: str) -> Any:
     if not marked:
         return _members(value, pointer)
     if marked < len(value):
-        raise InvalidRequest("operators and other keys in one object", pointer=pointer)
+        raise InvalidRequest("an object cannot mix operators with other keys", pointer=pointer)
     return {key: _operand(key, each, f"{pointer}/{escape_key(key)}") for key, each in value.items()}
 
 
@@ -266,7 +272,7 @@ def _exact(value: Any, pointer: str) -> Any:
     for key in value:
         if key.startswith(OPERATOR_PREFIX):
             raise InvalidRequest(
-                "there are no operators inside a list", pointer=f"{pointer}/{escape_key(key)}"
+                "operators are not allowed inside a list", pointer=f"{pointer}/{escape_key(key)}"
             )
     return {key: _exact(each, f"{pointer}/{escape_key(key)}") for key, each in value.items()}
 
@@ -275,7 +281,7 @@ def _operand(operator: str, value: Any, pointer: str) -> Any:
     if operator in ORDERING:
         if type(value) not in (int, float, Decimal, str):
             raise InvalidRequest(
-                f"{operator} takes a number or a text, not {_describe(value)}", pointer=pointer
+                f"{operator} takes a number or a string, not {_describe(value)}", pointer=pointer
             )
         return _scalar(value, pointer)
     if operator == "$ne":
@@ -287,7 +293,7 @@ def _operand(operator: str, value: Any, pointer: str) -> Any:
             raise InvalidRequest(f"$exists takes true or false, not {_describe(value)}", pointer=pointer)
         return value
     raise InvalidRequest(
-        f"there is no operator {operator[:80]!r}, only {', '.join(_OPERATORS)}", pointer=pointer
+        f"unknown operator {operator[:80]!r}: use one of {', '.join(_OPERATORS)}", pointer=pointer
     )
 
 
@@ -295,8 +301,7 @@ def _check_in(value: Any, pointer: str) -> list[Any]:
     if type(value) is not list or not value:
         raise InvalidRequest(f"$in takes a list that is not empty, not {_describe(value)}", pointer=pointer)
     scalars = [_scalar(each, f"{pointer}/{index}") for index, each in enumerate(value)]
-    # Sort by type first, so that true and 1 stay distinct. The set removes duplicates, so None is never compared with
-    # None.
+    # Sort by type first, so that true and 1 stay distinct. The set leaves at most one None; two could not be sorted.
     return [each for _, each in sorted({(_RANKS[type(each)], each) for each in scalars})]
 
 
@@ -307,7 +312,8 @@ def _scalar(value: Any, pointer: str) -> Any:
     """Check a string, number, boolean or null. Equal numbers are normalised to the same form."""
     if type(value) not in _RANKS:
         raise InvalidRequest(
-            f"it takes a text, number, true, false or null, not {_describe(value)}", pointer=pointer
+            f"the value must be a string, number, true, false or null, not {_describe(value)}",
+            pointer=pointer,
         )
     if type(value) is Decimal:
         value = plain_number(value)
@@ -325,7 +331,9 @@ _CHECKS: dict[str, Callable[[Any, Limits], Any]] = {
 
 
 def _too_large(limits: Limits) -> InvalidRequest:
-    return InvalidRequest(f"selector has more than {limits.selector_bytes} bytes", pointer=_SELECTOR)
+    return InvalidRequest(
+        f"selector is too large: it has more than {limits.selector_bytes} bytes", pointer=_SELECTOR
+    )
 
 
 def _describe(value: Any) -> str:

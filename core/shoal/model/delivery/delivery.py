@@ -369,7 +369,7 @@ class Delivery:
         self._now_ms = now_ms
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
-                continue  # the expiry of an earlier lease moved this deadline
+                continue  # handling an earlier expiry in this loop postponed this deadline
             if item.state == WAITING:
                 self._ready_queues.again(item)
             elif item.state == LEASED:
@@ -492,7 +492,7 @@ class Delivery:
             if action == "skip":
                 self._settle(item)
             elif item.state != state or (item.nacked and action == "retry"):
-                continue  # it failed with an earlier event of its stream, or this nack is a duplicate
+                continue  # already failed along with an earlier event of its stream, or a repeated nack
             elif action == "park":
                 item.failures += 1
                 self._park_stream_from(item, reason or "parked by its consumer")
@@ -505,7 +505,7 @@ class Delivery:
         """Settle all delivered events up to `position`. Raises InvalidRequest if delivery has not got that far."""
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
-                f"position {position} is beyond the last one that was delivered, {self._highest or 'none'}",
+                f"position {position} is beyond the last delivered position ({self._highest or 'none'})",
                 pointer="position",
             )
         aside = [item for item in self._passed.values() if item.position <= position]
@@ -514,7 +514,7 @@ class Delivery:
     def ack_items(self, items: Sequence[Item]) -> None:
         """Settle delivered events, whichever consumer has them, all or none. Raises LeaseExpired."""
         if not all(item.taken and self._contains(item) for item in items):
-            raise LeaseExpired("an event of the call is not delivered now; nothing was settled")
+            raise LeaseExpired("one of the events is not currently delivered; nothing was settled")
         self._settle_all(items)
 
     def _contains(self, item: Item) -> bool:
@@ -532,9 +532,11 @@ class Delivery:
         late: list[Lease] = []
         for lease in leases:
             if lease.term > self._term:
-                raise NoLeader(f"lease {lease.token} is of a later leader; this node is no longer the leader")
+                raise NoLeader(
+                    f"lease {lease.token} is from a newer leader; this node is no longer the leader"
+                )
             if lease.position > head:
-                raise InvalidRequest(f"lease {lease.token} was never given", pointer="leases")
+                raise InvalidRequest(f"lease {lease.token} was never issued", pointer="leases")
             item = self._window.get(lease.position)
             if item is not None and item.state != SETTLING and self._is_valid(lease, item):
                 held[lease.position] = item
@@ -678,7 +680,7 @@ class Delivery:
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # Store the delivery count if it exceeds the failure count, so that no lease token is issued twice.
+        # A replay numbers its attempts from the stored count. Store the higher count, so no lease token is reused.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:

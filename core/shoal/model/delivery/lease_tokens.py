@@ -32,6 +32,9 @@ def read_lease(token: object, pointer: str = "leases") -> Lease:
     """Parse a lease token. Raises InvalidRequest."""
     found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
     if found is None:
-        raise InvalidRequest(f"{token!r:.100} is not a lease: send it as it was delivered", pointer=pointer)
+        raise InvalidRequest(
+            f"{token!r:.100} is not a valid lease: send the token exactly as it was delivered",
+            pointer=pointer,
+        )
     term, life, position, attempt = found.groups()
     return Lease(int(term, 16), int(life, 16), int(position, 16), int(attempt, 16))

@@ -136,7 +136,7 @@ class ReadyQueues:
             item = lane.first(in_order=self._ordered)
             if item is None or not self._ordered or self._follows(item):
                 return item
-            self._place(lane, None, None)  # dequeue the lane until its earlier items are settled or ready
+            self._place(lane, None, None)  # skip the lane while earlier events of its stream are in flight
 
     def may_return(self, item: Item) -> bool:
         """Return whether a ready item may be leased back to its previous consumer, bypassing the queue.

@@ -97,7 +97,7 @@ def _tagged(wanted: Any) -> Selector:
     if isinstance(wanted, list):
         return _filtered(EventFilter(tags=tuple(wanted)), tuple(("tag", tag) for tag in wanted))
     tags = tuple(wanted["all"])
-    # One tag is enough for routing. The rarest would be best, and the longest is likely to be rare.
+    # A match has all the tags, so routing by one is enough. Choose the longest, which is likely to be the rarest.
     return _filtered(EventFilter(tags=tags, tags_match="all"), (("tag", max(tags, key=len)),))
 
 
@@ -123,7 +123,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
     def residual(row: Row) -> bool:
         try:
             data = decode(row[DATA], row[CONTENT_TYPE])
-        except MemoryError:  # not a defect of the event, so the event must not be skipped
+        except MemoryError:  # the event may still match, so do not skip it as undecodable
             raise
         except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
             return False

@@ -18,8 +18,8 @@ SETTLED_AHEAD: Final = 2_048
 """The most events that may be settled beyond the checkpoint. Above this, the checkpoint skips unsettled events."""
 
 # These reasons are stored with parked events.
-ENDED_THE_NODE: Final = "the node ended while it was being delivered"
-PASSED: Final = "not settled yet, while much was that comes after it"
+ENDED_THE_NODE: Final = "the node stopped while the event was being delivered"
+PASSED: Final = "still unsettled after many later events were settled"
 
 
 class Settlement(msgspec.Struct, frozen=True):
@@ -146,6 +146,6 @@ def expired(leases: Iterable[Lease]) -> LeaseExpired:
     """Return the LeaseExpired error for these leases."""
     tokens = [lease.token for lease in leases]
     return LeaseExpired(
-        f"{len(tokens)} of the leases are not held any more; nothing was settled. The events will be delivered again",
+        f"{len(tokens)} of the leases are no longer valid, so nothing was settled. The events will be delivered again",
         leases=tokens,
     )

@@ -52,11 +52,11 @@ def decode_cbor(raw: bytes, limits: Limits, pointer: str = "") -> Any:
         value = reader.item(limits.depth)
         if reader.at == len(raw):
             return value
-        reason = "bytes after the item"
+        reason = "there are extra bytes after the item"
     except _Refused as error:
         reason = str(error)
     except IndexError:
-        reason = "it ends too early"
+        reason = "the data ends too early"
     except RecursionError:
         reason = "nested too deeply"
     raise InvalidRequest(f"not acceptable as CBOR: {reason} (byte {reader.at})", pointer=pointer)
@@ -99,7 +99,7 @@ class _Reader:
         begin = self.at
         end = begin + size
         if end > len(self.raw):
-            raise _Refused(f"{size} bytes are announced, {len(self.raw) - begin} are left")
+            raise _Refused(f"{size} bytes are announced, but only {len(self.raw) - begin} are left")
         self.at = end
         return self.raw[begin:end]
 
@@ -108,41 +108,41 @@ class _Reader:
         try:
             return raw.decode()
         except UnicodeDecodeError:
-            raise _Refused("text that is not UTF-8") from None
+            raise _Refused("a text string is not valid UTF-8") from None
 
     def _tagged(self, tag: int) -> int | Decimal:
         """Read a tagged large integer or decimal (RFC 8949, 3.4.3 and 3.4.4), in the form that the store writes."""
         if tag == _DECIMAL:
             return self._decimal()
         if tag not in (_POSITIVE, _NEGATIVE):
-            raise _Refused(f"tag {tag}: only the tags of large integers and decimals are accepted")
+            raise _Refused(f"tag {tag} is not supported: only large integers and decimals may be tagged")
         if self.raw[self.at] >> 5 != _BYTES:
-            raise _Refused("a large integer that is not a byte string")
+            raise _Refused("a large integer must be a byte string")
         number = int.from_bytes(self.item(0), "big")
         if tag == _NEGATIVE:
             number = -1 - number
         if not LEAST_INTEGER <= number <= GREATEST_INTEGER:
-            raise _Refused(f"an integer of more than {MAX_DIGITS} digits")
+            raise _Refused(f"an integer has more than {MAX_DIGITS} digits")
         return number
 
     def _decimal(self) -> Decimal:
         if self.raw[self.at] != _PAIR:
-            raise _Refused("a decimal that is not a pair of integers")
+            raise _Refused("a decimal must be a pair of integers")
         self.at += 1
         exponent, digits = self.item(0), self.item(0)
         if type(exponent) is not int or type(digits) is not int:
-            raise _Refused("a decimal that is not a pair of integers")
+            raise _Refused("a decimal must be a pair of integers")
         if abs(exponent) > _GREATEST_EXPONENT:
-            raise _Refused("a decimal whose exponent is out of range")
+            raise _Refused("a decimal's exponent is out of range")
         number = Decimal(f"{digits}E{exponent}")
         if not isfinite(float(number)):
-            raise _Refused("a decimal that is out of range")
+            raise _Refused("a decimal is out of range")
         return number
 
     def _container(self, major: int, size: int, depth: int) -> Any:
         left = len(self.raw) - self.at
         if size > left:
-            raise _Refused(f"{size} items are announced, {left} bytes are left")
+            raise _Refused(f"{size} items are announced, but only {left} bytes are left")
         if depth <= 0:
             raise _Refused("nested too deeply")
         self.containers += 1
@@ -185,10 +185,10 @@ class _Reader:
         members: dict[str, Any] = {}
         for _ in range(size):
             if self.raw[self.at] >> 5 != _TEXT:
-                raise _Refused("a key that is not text")
+                raise _Refused("a map key is not text")
             key = self.item(0)
             if key in members:
-                raise _Refused(f"the key {key[:80]!r} twice")
+                raise _Refused(f"the key {key[:80]!r} occurs twice")
             members[key] = self.item(depth)
         return members
 
@@ -196,9 +196,9 @@ class _Reader:
         if info in _LITERALS:
             return _LITERALS[info]
         if info not in _FLOATS:
-            raise _Refused("a simple value other than true, false and null")
+            raise _Refused("the only simple values allowed are true, false and null")
         layout, size = _FLOATS[info]
         number: float = unpack_from(layout, self._bytes(size))[0]
         if not isfinite(number):
-            raise _Refused("a number that is not finite")
+            raise _Refused("a number is not finite")
         return number

@@ -71,7 +71,9 @@ def _canonical(raw: bytes, content_type: str | None, exact: bool) -> _Canonical:
 def _plain(value: Any, exact: bool) -> Any:  # noqa: FBT001 - as above
     if type(value) is Decimal:
         if not exact:
-            raise ValueError("the first release cannot read decimals, and all nodes must decide alike")
+            raise ValueError(
+                "the first release cannot read decimals, and every release must compute the same digest"
+            )
         value = plain_number(value)
         if type(value) is Decimal:
             return msgspec.msgpack.Ext(_EXACT, str(value).encode())

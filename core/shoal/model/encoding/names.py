@@ -20,7 +20,9 @@ def check_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> N
     """Accept 1 to 512 bytes without NUL. Refuse `.` and `..`, which cannot be used in a URL path."""
     check_text(value, limits.stream_id_bytes, pointer)
     if value in {".", ".."}:
-        raise InvalidRequest(f"{pointer} must not be {value!r}: a URL cannot carry it", pointer=pointer)
+        raise InvalidRequest(
+            f"{pointer} must not be {value!r}: it cannot be used in a URL path", pointer=pointer
+        )
 
 
 def check_writable_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> None:
@@ -49,7 +51,8 @@ def check_tags(value: Any, limits: Limits, pointer: str = "tags") -> None:
         raise InvalidRequest(f"{pointer} must be a list of str, not {type(value).__name__}", pointer=pointer)
     if len(value) > limits.tags_per_event:
         raise InvalidRequest(
-            f"{pointer} holds {len(value)} tags, {limits.tags_per_event} are allowed", pointer=pointer
+            f"{pointer} has {len(value)} tags, but at most {limits.tags_per_event} are allowed",
+            pointer=pointer,
         )
     for index, tag in enumerate(value):
         if not _is_ascii_name(tag, limits.tag_bytes):  # the fast path, which avoids building a pointer
@@ -66,9 +69,11 @@ def check_text(value: Any, max_bytes: int, pointer: str) -> None:
     if not size:
         raise InvalidRequest(f"{pointer} must not be empty", pointer=pointer)
     if size > max_bytes:
-        raise InvalidRequest(f"{pointer} has {size} bytes, {max_bytes} are allowed", pointer=pointer)
+        raise InvalidRequest(
+            f"{pointer} has {size} bytes, but at most {max_bytes} are allowed", pointer=pointer
+        )
     if "\0" in value:
-        raise InvalidRequest(f"{pointer} must not hold a NUL character", pointer=pointer)
+        raise InvalidRequest(f"{pointer} must not contain a NUL character", pointer=pointer)
 
 
 def _is_ascii_name(value: Any, max_bytes: int) -> bool:
@@ -76,17 +81,19 @@ def _is_ascii_name(value: Any, max_bytes: int) -> bool:
 
 
 def _utf8_bytes(value: str, max_bytes: int, pointer: str) -> int:
-    if len(value) > max_bytes:  # each character has at least one byte, so a huge text need not be encoded
+    if len(value) > max_bytes:  # too long in any encoding, so skip encoding a possibly huge text
         return len(value)
     try:
         return len(value.encode())
     except UnicodeEncodeError:
-        raise InvalidRequest(f"{pointer} holds a lone surrogate: not UTF-8", pointer=pointer) from None
+        raise InvalidRequest(
+            f"{pointer} contains a lone surrogate, which is not valid UTF-8", pointer=pointer
+        ) from None
 
 
 def check_subscription_name(value: Any, limits: Limits) -> str:
     """Accept 1 to 128 bytes without NUL. Refuse `.` and `..`, which do not work in a URL. Raises InvalidRequest."""
     check_text(value, limits.subscription_name_bytes, "name")
     if value in {".", ".."}:
-        raise InvalidRequest(f"name must not be {value!r}: a URL cannot carry it", pointer="name")
+        raise InvalidRequest(f"name must not be {value!r}: it cannot be used in a URL path", pointer="name")
     return cast("str", value)

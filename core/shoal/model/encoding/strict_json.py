@@ -31,7 +31,7 @@ def check_json(raw: bytes, limits: Limits, pointer: str = "") -> Any:
     if raw.count(b"{") + raw.count(b"[") > MAX_CONTAINERS:
         raise _refusal(f"more than {MAX_CONTAINERS:,} objects and arrays", pointer)
     if not raw:
-        raise _refusal("there is nothing, send at least {}", pointer)
+        raise _refusal("there is nothing to parse: send at least {}", pointer)
     try:
         value = _decode(raw)
     except RecursionError:
@@ -94,7 +94,7 @@ def _refuse_repeated_keys(raw: bytes, pointer: str) -> None:
         seen: set[str] = set()
         for name in names:
             if name in seen:
-                raise _refusal(f"the key {name[:80]!r} twice in one object", pointer)
+                raise _refusal(f"the key {name[:80]!r} occurs twice in one object", pointer)
             seen.add(name)
 
     json.loads(raw.decode(), object_pairs_hook=check)

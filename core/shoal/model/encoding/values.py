@@ -36,7 +36,7 @@ _DICT = frozenset({dict})
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 _encode_lines = msgspec.json.Encoder().encode_lines
 _members = dict.values
-_null = re.compile(b"null").search  # a third faster than `in`
+_null = re.compile(b"null").search  # a regex search is a third faster than `b"null" in raw`
 
 
 def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, str | None]:
@@ -127,7 +127,7 @@ def _encode_json(value: Any, pointer: str) -> bytes:
         if len(raw) > MAX_DIGITS and _unreadable(raw):
             msgspec.json.decode(raw)  # raises unless the long run of digits is inside a string
     except UnicodeEncodeError:
-        reason = "a str with a lone surrogate is not UTF-8"
+        reason = "a str contains a lone surrogate, which is not valid UTF-8"
     except ValueError:
         reason = _UNREADABLE
     except RecursionError:
@@ -197,7 +197,9 @@ class _Plain:
             return bytes(value)
         self._containers += 1
         if depth <= 0 or self._containers > MAX_CONTAINERS:
-            raise InvalidRequest("nested too deeply, or in itself", pointer=pointer[:200])
+            raise InvalidRequest(
+                "the value is nested too deeply, or is contained in itself", pointer=pointer[:200]
+            )
         if isinstance(value, (list, tuple)):
             return [self.of(item, depth - 1, f"{pointer}/{index}") for index, item in enumerate(value)]
         if isinstance(value, (Sum, Overwrite)):
@@ -237,7 +239,9 @@ def _plain_text(value: str, pointer: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidRequest("a str with a lone surrogate is not UTF-8", pointer=pointer) from None
+        raise InvalidRequest(
+            "a str contains a lone surrogate, which is not valid UTF-8", pointer=pointer
+        ) from None
     return text
 
 

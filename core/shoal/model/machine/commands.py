@@ -26,7 +26,7 @@ CODEC_VERSION = 1
 if TYPE_CHECKING:
     EventId = bytes | str
 else:
-    EventId = Any  # msgspec cannot decode a union of bytes and str, but msgpack distinguishes them
+    EventId = Any  # msgspec rejects `bytes | str`; with Any, msgpack's own type tells them apart
 
 
 class _Logged(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -82,10 +82,10 @@ class Append(_Logged, frozen=True, tag=1):
 
 
 class AppendExtended(Append, frozen=True, tag=14):
-    """An append that uses features of level 2. A leader proposes it only at feature level 2 or later.
+    """An append with sender-supplied timestamps or reused ids of deleted events. Requires feature level 2.
 
-    Its events may carry a timestamp supplied by their sender, and may reuse the ids of deleted events. `reuse_ids` has
-    one element per write: the last version removed by the stream's deletion, or None if ids may not be reused.
+    `reuse_ids` has one element per write: the last version removed by the stream's deletion, or None if ids may not be
+    reused.
     """
 
     writes: list[TimedWrite]  # type: ignore[assignment]
@@ -423,4 +423,4 @@ def decode(payload: bytes | memoryview) -> Proposal:
     try:
         return _decoder.decode(memoryview(payload)[1:])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise CodecError(f"entry does not decode: {error}") from error
+        raise CodecError(f"entry cannot be decoded: {error}") from error

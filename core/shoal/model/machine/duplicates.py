@@ -60,7 +60,7 @@ def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
             or (stored.exact if exact else stored.rounded) != digest_of(event, exact=exact)
         ):
             there = event
-            if stored is None and level >= DELETED_IDS_REFUSED:  # level 1 reports the first mismatch instead
+            if stored is None and level >= DELETED_IDS_REFUSED:  # report a stored event instead
                 there = next(each for each, known in zip(write.events, found, strict=True) if known)
             raise EventIdReused(write.stream_id, unpack(there.event_id))
     last = found[-1]

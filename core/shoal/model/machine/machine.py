@@ -395,15 +395,14 @@ def _stored_ids(view: View, write: Write) -> StoredIds:
 def _free_deleted_ids(
     state: StoreState, command: Append, heads: list[Head | None], stored: list[StoredIds]
 ) -> list[tuple[str, bytes | str]]:
-    """Remove the reusable ids of deleted events from `stored`, and return them.
+    """Remove the reusable ids of deleted events from `stored`, and return those ids.
 
-    Raises EventDeleted for a deleted event's id that may not be reused. A repeat of a deleted event cannot be reported
-    as a duplicate, because the caller could not read the event. Storing the event again would let a late retry undo the
-    delete. The id is therefore refused until it expires, unless the caller names the stream's latest deletion in
-    `reuse_ids`.
+    Raises EventDeleted if an append repeats a deleted event whose id may not be reused. Reporting a duplicate would be
+    wrong, because the caller could not read the event. Storing the event again would let a late retry undo the delete.
+    An id becomes reusable when it expires, or when the caller names the stream's latest deletion in `reuse_ids`.
 
-    The ids of events that were cut from the beginning of a stream stay in `stored`, because repeating such an event is
-    an ordinary duplicate.
+    The ids of events that were cut from the beginning of a stream stay in `stored`, so a repeat of a cut event is an
+    ordinary duplicate.
     """
     reuse_ids = (isinstance(command, AppendExtended) and command.reuse_ids) or [None] * len(command.writes)
     freed: list[tuple[str, bytes | str]] = []
@@ -500,7 +499,7 @@ def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_u
         raise StreamNotFound(command.stream_id)
     if head is not None and command.version < head.life_from:
         raise InvalidRequest(
-            f"version {command.version} was deleted, the stream begins at {head.life_from}",
+            f"version {command.version} was deleted: the stream now begins at version {head.life_from}",
             pointer="version",
         )
     state.epoch_us = max(state.epoch_us, clock_us)

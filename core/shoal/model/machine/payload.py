@@ -98,7 +98,8 @@ def prepare_all(
         raise InvalidRequest(f"events must be a list, not {type(events).__name__}", pointer=pointer)
     if len(events) > limits.events_per_append:
         raise BodyTooLarge(
-            f"{len(events)} events in one append, {limits.events_per_append} are allowed", pointer=pointer
+            f"the append has {len(events)} events, but at most {limits.events_per_append} are allowed",
+            pointer=pointer,
         )
     if len(events) > 1:
         alike = _prepare_alike(events, limits, ids)
@@ -128,12 +129,12 @@ def _from_fields(event: Any) -> NewEvent:
     for name in event:
         if name not in known:
             raise InvalidRequest(
-                f"an event has no field {name!r:.80}, only {', '.join(known)}",
+                f"an event has no field {name!r:.80}: the valid fields are {', '.join(known)}",
                 pointer=f"/{escape_key(str(name))}",
             )
     for name in ("event_type", "data"):
         if name not in event:
-            raise InvalidRequest(f"an event needs {name}", pointer=f"/{name}")
+            raise InvalidRequest(f"an event needs the field {name}", pointer=f"/{name}")
     return NewEvent(**event)
 
 
@@ -158,7 +159,7 @@ def _prepare_alike(
     encoded = encode_flat([event.data for event in plain])
     if encoded is None or max(map(len, encoded), default=0) > limits.event_bytes:
         return None
-    checked_type: object = encoded  # a sentinel that cannot be an event type
+    checked_type: object = encoded  # the last event type checked; starts as a sentinel
     try:
         for event in plain:
             if event.event_type is not checked_type:
@@ -190,7 +191,8 @@ def propose(
     size = len(data) if metadata is None else len(data) + len(metadata)
     if size > limits.event_bytes:
         raise BodyTooLarge(
-            f"data and metadata have {size} bytes, {limits.event_bytes} are allowed", pointer="/data"
+            f"data and metadata have {size} bytes, but at most {limits.event_bytes} are allowed",
+            pointer="/data",
         )
     if tags is not None:
         check_tags(tags, limits, "/tags")
@@ -215,7 +217,7 @@ def refuse_repeated_ids(events: Sequence[ProposedEvent], pointer: str = "/events
         if event.own_id:
             if event.event_id in seen:
                 raise InvalidRequest(
-                    "the same event_id is twice in one request", pointer=f"{pointer}/{index}/event_id"
+                    "the same event_id occurs twice in one request", pointer=f"{pointer}/{index}/event_id"
                 )
             seen.add(event.event_id)
 
@@ -224,12 +226,14 @@ def _encode_declared(data: Any, declared: str, limits: Limits) -> tuple[bytes, s
     """Encode bytes whose media type was given. If it is JSON or CBOR, the bytes must be valid."""
     if not isinstance(data, BYTES):
         raise InvalidRequest(
-            "data_content_type goes with bytes only; leave it out otherwise", pointer="/data_content_type"
+            "data_content_type is allowed only if data is bytes", pointer="/data_content_type"
         )
     content_type = check_media_type(declared)
     raw = bytes(data)
     if len(raw) > limits.event_bytes:
-        raise BodyTooLarge(f"data has {len(raw)} bytes, {limits.event_bytes} are allowed", pointer="/data")
+        raise BodyTooLarge(
+            f"data has {len(raw)} bytes, but at most {limits.event_bytes} are allowed", pointer="/data"
+        )
     if content_type is None:
         check_json(raw, limits, "/data")
     elif content_type == CBOR:

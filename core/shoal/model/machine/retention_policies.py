@@ -26,7 +26,7 @@ def check_policy(policy: RetentionPolicy, limits: Limits) -> RetentionPolicy:
     check_text(policy.pattern, limits.stream_id_bytes, "pattern")
     given = {name: getattr(policy, name) for name in _LIMITS}
     if all(limit is None for limit in given.values()):
-        raise InvalidRequest("give at least one of max_age_ms, max_count and max_bytes", pointer="max_bytes")
+        raise InvalidRequest("set at least one of max_age_ms, max_count and max_bytes", pointer="max_bytes")
     for name, limit in given.items():
         if limit is not None:
             _check_limit(name, limit)
@@ -81,7 +81,7 @@ def with_policy(
     changed = {each.name: each for each in policies} | {policy.name: policy}
     if len(changed) > MOST:
         raise InvalidRequest(
-            f"a store has at most {MOST} retention policies: remove one first", pointer="name"
+            f"a store can have at most {MOST} retention policies: remove one first", pointer="name"
         )
     return tuple(changed[name] for name in sorted(changed))
 

@@ -211,10 +211,10 @@ def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
 
 def _remedy(differs: list[str]) -> str:
     if differs[0] in ("type", "selector"):
-        return "choose another name, or delete it first"
+        return "choose another name, or delete the subscription first"
     if differs == ["start_from"]:
-        return "leave start_from out, and reset it if it is to begin elsewhere"
-    return "leave that out, or change its options"
+        return "omit start_from, and reset the subscription if it should begin elsewhere"
+    return "omit the options that differ, or change the subscription's options"
 
 
 def _change(known: SubscriptionState, command: ChangeSubscription) -> Outcome:

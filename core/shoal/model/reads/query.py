@@ -56,8 +56,8 @@ def compile_query(query: Query) -> Matches:
     """Return a predicate that is true if any item of `query` matches.
 
     The predicate runs on the event loop for every event in memory, so it must be fast. Each item is therefore indexed
-    by its tag that is rarest in the query, and is tested only against events with that tag. An item without tags is
-    indexed by its types.
+    by one of its tags, the one that the fewest items share, and is tested only against events with that tag. An item
+    without tags is indexed by its types.
     """
     items = query.items
     if len(items) == 1 or any(not item.types and not item.tags for item in items):
@@ -108,7 +108,7 @@ def check_query(query: Any, limits: Limits, pointer: str = "query") -> Query:
     items = _sequence(query.items, f"{pointer}/items")
     if not 0 < len(items) <= limits.query_items:
         raise InvalidRequest(
-            f"{pointer} has {len(items)} items, 1 to {limits.query_items} are allowed",
+            f"{pointer} has {len(items)} items, but must have 1 to {limits.query_items}",
             pointer=f"{pointer}/items",
         )
     checked = (_check_item(item, limits, f"{pointer}/items/{index}") for index, item in enumerate(items))
@@ -140,9 +140,9 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
         )
     types, tags = _check_alternatives(selection.types, selection.tags, limits, pointer)
     if selection.tags_match not in ("any", "all"):
-        raise InvalidRequest("tags_match is any or all", pointer=f"{pointer}/tags_match")
+        raise InvalidRequest("tags_match must be 'any' or 'all'", pointer=f"{pointer}/tags_match")
     if type(selection.system) is not bool:
-        raise InvalidRequest("system is true or false", pointer=f"{pointer}/system")
+        raise InvalidRequest("system must be true or false", pointer=f"{pointer}/system")
     if selection.stream_pattern is not None:
         check_text(selection.stream_pattern, limits.stream_id_bytes, f"{pointer}/stream_pattern")
     query = selection.query
@@ -168,14 +168,17 @@ def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int
     after = options.pop("after", after)
     counts = [options.pop(name) for name in ("count", "limit", "batch_size") if name in options]
     if options or len(counts) > 1:
-        raise InvalidRequest("options are after and one of count, limit and batch_size", pointer="count")
+        raise InvalidRequest(
+            "the options may contain only 'after' and one of 'count', 'limit' and 'batch_size'",
+            pointer="count",
+        )
     return after, counts[0] if counts else DEFAULT_COUNT
 
 
 def tags_filter(tags: Any, match: Any, since: Any = None, until: Any = None) -> EventFilter:
     """The filter for `read_by_tags`. Raises InvalidRequest if there are no tags."""
     if match not in ("any", "all"):
-        raise InvalidRequest("match is any or all", pointer="match")
+        raise InvalidRequest("match must be 'any' or 'all'", pointer="match")
     return EventFilter(tags=_not_empty(tags, "tags"), tags_match=match, since=since, until=until)
 
 
@@ -212,7 +215,8 @@ def _check_alternatives(
     types = _sequence(types, f"{pointer}/types")
     if len(types) > limits.query_items:
         raise InvalidRequest(
-            f"{len(types)} types, {limits.query_items} are allowed", pointer=f"{pointer}/types"
+            f"{len(types)} types were given, but at most {limits.query_items} are allowed",
+            pointer=f"{pointer}/types",
         )
     for index, event_type in enumerate(types):
         check_event_type(event_type, limits, f"{pointer}/types/{index}")
@@ -276,8 +280,8 @@ def check_reached(position: int, head: int, pointer: str) -> None:
     """Raise InvalidRequest if the position is after `head`, the last position of the store."""
     if position > head:
         raise InvalidRequest(
-            f"position {position} is after the store's last one, {head}. If it was given by this store, the store has "
-            "been restored to an earlier state since: read again from the beginning, or from a known position",
+            f"position {position} is beyond the store's last position, {head}. If it came from this store, the store "
+            "has since been restored to an earlier state: read again from the beginning, or from a known position",
             pointer=pointer,
             head=head,
         )

@@ -36,7 +36,7 @@ def with_correction(known: Corrections, new: Correction, head: int) -> Correctio
     if new in known:
         return known
     if any(each.id == new.id for each in known):
-        raise InvalidRequest(f"there is another correction {new.id!r}", pointer="/id")
+        raise InvalidRequest(f"a different correction already has the id {new.id!r}", pointer="/id")
     if not 1 <= new.first <= new.last <= head:
         raise InvalidRequest(
             f"positions {new.first} to {new.last} are not a valid range of events: the last event is at {head}",
@@ -46,7 +46,7 @@ def with_correction(known: Corrections, new: Correction, head: int) -> Correctio
         raise InvalidRequest("the shift must be nonzero and at most 100 years", pointer="/shift_us")
     if len(known) >= CORRECTIONS_MAX:
         raise InvalidRequest(
-            f"a store has at most {CORRECTIONS_MAX} corrections: undo one that is not needed",
+            f"a store can have at most {CORRECTIONS_MAX} corrections: undo one that is not needed",
             limit=CORRECTIONS_MAX,
         )
     return (*known, new)

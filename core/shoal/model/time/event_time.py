@@ -50,9 +50,9 @@ def happened_us(reading_us: int, epoch_us: int) -> int:
 def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_us: int = LAST_US) -> int:
     """Return an event's time `time_us`, capped at its arrival time `arrived_us` if the clock can be trusted.
 
-    `now_us` is the current time, or None if the clock is not trusted now. Events do not record how good the clock was
-    at their arrival, and a sender may have had a better clock than the board. So the cap applies in only two cases: the
-    clock has been trusted since the arrival, or the event's time is still in the future and must be wrong.
+    `now_us` is the current time, or None if the clock is not trusted now. The arrival time may itself be wrong, because
+    the board's clock may have been worse than the sender's. So the cap applies in only two cases: the clock has been
+    trusted since the event arrived, or `time_us` is still in the future and must therefore be wrong.
     """
     if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
         return min(time_us, arrived_us)
@@ -98,7 +98,7 @@ def evaluate_reading(
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # once this node has been synchronised, ignore event times from other nodes
+    else:  # the last event's time may raise the ceiling only if this node was never synchronised
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False

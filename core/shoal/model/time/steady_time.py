@@ -82,7 +82,7 @@ class SteadyTime:
         """Take a reading into account, and return the state of the clock."""
         now_us = reading.epoch_us
         if reading.quality != "ntp":
-            # If None, the board has just started and NTP may still be synchronising.
+            # Losing synchronisation resets the count, except at startup (`_first` is None), when NTP needs time.
             if self._first is not None:
                 self._first = self.observed = None
             return ClockState(reading)

@@ -151,5 +151,5 @@ def span_of(selection: EventFilter) -> Span | None:
 def beginning_of(selection: EventFilter) -> Span:
     """The time span that a live tail selects. Raises InvalidRequest if the filter has an `until`."""
     if selection.until is not None:
-        raise InvalidRequest("a live tail has no end, leave out until", pointer="until")
+        raise InvalidRequest("a live tail has no end: leave out until", pointer="until")
     return span_of(selection) or ALWAYS

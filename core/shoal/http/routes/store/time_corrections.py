@@ -69,7 +69,7 @@ async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
     correction = call.ids["correction"]
     if not re.fullmatch(_ID_PATTERN, correction):
         raise InvalidRequest(
-            "the id of a correction is 1 to 64 letters, digits, '_' or '-'", pointer="correction"
+            "a correction id must be 1 to 64 letters, digits, '_' or '-'", pointer="correction"
         )
     await call.store.corrections.take_back(correction)
     return web.Response(status=204)
