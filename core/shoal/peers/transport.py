@@ -261,7 +261,7 @@ class PeerTransport:
         """Use `identity` for new connections. Raises ConfigError if it belongs to another node."""
         if (identity.cluster_id, identity.node_id) != (self.cluster_id, self._identity.node_id):
             raise ConfigError(
-                "identity", f"it is of node {identity.node_id}, not of this one: restart for that"
+                "identity", f"the certificate is for another node, {identity.node_id}: restart to use it"
             )
         self._identity = identity
 
@@ -293,7 +293,7 @@ class PeerTransport:
                 link.end()  # this node has dialled its own address
                 return None
             self._duplicate(peer)
-            return Refusal(SAME_NAME, "it has the name of this node: give one of the two another node id")
+            return Refusal(SAME_NAME, "two nodes have the same node id: change the id of one of them")
         self._seen(peer)
         if link.probes:
             link.end()
@@ -309,7 +309,8 @@ class PeerTransport:
 
     def link_ready(self, link: Link) -> None:
         self._acceptor.proven(link)
-        if link.dialled:  # incoming connections may be mere probes, and the dialling peer logs them
+        # Log only outgoing connections. An incoming one may be just a probe, and its dialler logs it.
+        if link.dialled:
             self._log_once(link, logging.INFO, f"connected to {_node_id(link)} at {link.address}")
 
     def link_data_received(self, link: Link) -> None:
@@ -403,7 +404,7 @@ class PeerTransport:
             else:
                 self.wrong_port_advice.pop(address, None)
         except ssl.SSLError as error:
-            await self._explain(link, f"no TLS, is it of another cluster? {error}")
+            await self._explain(link, f"TLS failed; the peer may belong to another cluster: {error}")
         except (OSError, ValueError) as error:
             _log.debug("no node at %s: %s", address, error)
 

@@ -81,7 +81,7 @@ class LogView:
     def last_of_term_at_most(self, index: int, term: int) -> int:
         """Return the highest index at or before `index` whose term is at most `term`.
 
-        This is the last index at which the log may still match a log that has `term` at `index`.
+        Beyond the returned index, this log cannot match another log whose entry `index` has `term`.
         """
         index = min(index, self.last_index)
         while index >= self.first_index:
@@ -204,7 +204,7 @@ class LogView:
     def take_committed(self, everywhere: int) -> list[Entry]:
         """Return the next entries to apply: those that are committed, locally durable and not returned before.
 
-        Entries up to index `everywhere` may be evicted from the cache, because every member already stores them.
+        `everywhere` is the index up to which all members store the log. The cache may evict entries up to that index.
         """
         through = min(self.commit, self.durable)
         if through <= self.handed:

@@ -43,7 +43,7 @@ class Following:
             self._reject(sender, prev_index, prev_term)
             return
         log.merge(prev_index, entries)
-        # Committed entries need no check, because every leader has all of them (paper 5.4.3).
+        # Committed entries count as matching, because every leader has all of them (paper 5.4.3).
         verified = max(prev_index + len(entries), log.commit)
         if self._verified_term != state.term:
             self._verified, self._verified_term = 0, state.term
@@ -86,7 +86,7 @@ class Following:
         log = self._state.log
         start = behind.first_index - 1
         agrees = log.commit
-        if agrees < start:  # uncommitted entries may be from another leader
+        if agrees < start:  # uncommitted entries may differ from the leader's
             if log.term_at(start) == behind.previous_term:
                 agrees = start
             else:

@@ -1,12 +1,11 @@
 """Identifies the history of a Raft group. Event positions are comparable only within one history.
 
-A cluster that is restored from a backup or recovered may have lost acknowledged events, and it assigns their positions
-to new events. Restore and recovery therefore begin a new history, by adding a random mark to the configuration.
+A cluster that is restored from a backup or recovered may have lost acknowledged events, and it reuses their positions.
+Restore and recovery therefore begin a new history, by adding a random *history mark* to the configuration.
 
-The mark is stored among the retired keys, as 8 bytes that begin with four zeros. A separate field would be clearer, but
-shoal's first release cannot preserve one. That release drops unknown fields when it changes the configuration. It also
-recomputes a journal segment's checksum from only the header fields that it has read. It does preserve retired keys
-unchanged.
+The mark is 8 bytes that begin with four zeros. It is stored in `retired_keys`, which shoal's first release preserves. A
+separate field would break that release, which drops unknown fields when it changes the configuration and omits them
+when it recomputes a segment header's checksum.
 """
 
 from __future__ import annotations

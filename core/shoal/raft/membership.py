@@ -65,7 +65,7 @@ def with_voter(before: Configuration, node_id: str) -> Configuration:
 def with_learner_again(before: Configuration, node_id: str) -> Configuration:
     """Return the configuration with a voter demoted to learner. Raises ChangeRefused.
 
-    This is for a voter that has lost log entries, which must not vote until it has caught up.
+    A voter that has lost log entries is demoted so that it cannot vote until it has caught up.
     """
     _require(before, node_id)
     members = (structs.replace(m, voter=m.voter and m.node_id != node_id) for m in before.members)
@@ -128,10 +128,9 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
-    """Return `after`, with the keys that are no longer in use since `before` added to its retired keys.
+    """Return `after`, with every key that `before` uses and `after` does not added to `retired_keys`.
 
-    A key that a member of `after` uses is never retired. The history mark is always kept, even when the list of retired
-    keys is full.
+    The history mark (see shoal.raft.history) is kept even when `retired_keys` is full.
     """
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}

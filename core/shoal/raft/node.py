@@ -104,7 +104,7 @@ class RaftNode:
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        # `handed` lags on a slow disk
+        # On a slow disk, committed entries reach the driver late, so check `handed` too.
         return leading.has_committed and self._state.log.handed >= leading.began
 
     @property
@@ -380,7 +380,7 @@ class RaftNode:
         state = self._state
         if self._leading is None:
             return state.election_ms
-        # A stalled disk needs no deadline if this leader is the only voter or is already transferring leadership.
+        # Skip the timeout for a stalled disk if this leader is the only voter or is already handing over.
         if self.is_alone or self._leading.target is not None:
             return self._leading.deadline_ms
         return min(self._leading.deadline_ms, self._persisting_since_ms + state.timeout_ms)
@@ -424,7 +424,7 @@ class RaftNode:
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
-        """On a leader, send the commit index to followers that have not yet received it along with entries.
+        """On a leader, send the commit index to the followers that have not received it yet.
 
         Raft does not require these extra messages.
         """

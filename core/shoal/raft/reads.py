@@ -26,7 +26,7 @@ class Reads:
         self._round_index = 0
         self._asked: dict[int, tuple[str, int, int]] = {}
         """Maps the message id of each request in flight to the leader to (leader, read id, time sent)."""
-        # random, so responses from before a restart match no read
+        # Start at a random id, so that a response to a request from before a restart matches no new request.
         self._next_id = state.random.getrandbits(62)
         self.states: list[ReadState] = []
 

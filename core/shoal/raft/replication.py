@@ -25,7 +25,7 @@ class Replication:
         self.began = state.log.last_index + 1
         """The index of this term's no-op entry.
 
-        Entries of earlier terms are committed only together with it (5.4.2).
+        Entries of earlier terms are committed only when the no-op entry is committed (paper 5.4.2).
         """
         self.progress: dict[str, Progress] = {}
         self.read_round = 0
@@ -160,7 +160,8 @@ class Replication:
             if progress.in_flight and state.now_ms - progress.moved_ms > 2 * state.timeout_ms:
                 progress.resend()  # the entries were lost, or the member's disk has stalled
                 progress.moved_ms = state.now_ms
-            # Use an index known to match, so that entries still in flight do not cause a rejection.
+            # While replicating, use the last acknowledged index. The member would reject a `prev_index` that names an
+            # entry still in flight.
             replicating = progress.mode is SendMode.REPLICATE
             prev_index = progress.matched if replicating else progress.next_index - 1
             if state.log.term_at(prev_index) is None:

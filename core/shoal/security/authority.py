@@ -44,7 +44,7 @@ class Authorities(NamedTuple):
 def create_authority(directory: Path, cluster_id: str) -> Authorities:
     """Create an authority in a directory that has none. Raises ConfigError, OSError, CertificateError."""
     if (directory / CA_KEY_FILE).exists() or (directory / CA_FILE).exists():
-        raise ConfigError("--ca-dir", f"{directory} holds an authority already: name another directory")
+        raise ConfigError("--ca-dir", f"{directory} already contains an authority: choose another directory")
     made = make_ca(cluster_id)
     write_durably(directory / CA_KEY_FILE, made.key)
     write_durably(directory / CA_FILE, made.certificate, mode=0o644)
@@ -60,7 +60,7 @@ def load_authority(directory: Path) -> Authorities:
         signing = Authority(root_of_key(ca_pem, key), key)
     except FileNotFoundError as error:
         advice = (
-            f"{directory} holds no signing key: make an authority with `shoal ca init`, or name its directory"
+            f"{directory} has no signing key: run `shoal ca init`, or pass an existing authority's directory"
         )
         raise ConfigError("--ca-dir", advice) from error
     except (OSError, ValueError) as error:
@@ -94,7 +94,7 @@ def rotate(directory: Path, step: Step) -> Authorities:
 def _next_step(directory: Path, ca_pem: bytes) -> Step:
     """Return the next rotation step.
 
-    The step is derived from the existing files, so a step that a power cut interrupted is simply due again.
+    The step is derived from the files on disk, so a step that a power cut interrupted is returned again.
     """
     if len(roots(ca_pem)) == 1:
         return "begin"

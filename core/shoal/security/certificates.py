@@ -102,7 +102,7 @@ def sign(authority: Authority, request: bytes, cluster_id: str, node_id: str) ->
         raise CertificateError(f"this authority belongs to cluster {cluster_of(authority.certificate)!r}")
     names = [str(name.value) for name in asked.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     if names != [node_id]:
-        raise CertificateError(f"the request is made for {names}, not for {node_id!r}")
+        raise CertificateError(f"the signing request is for {names}, not for {node_id!r}")
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     uri = x509.UniformResourceIdentifier(f"shoal://{cluster_id}/{node_id}")
     uses = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
@@ -130,7 +130,7 @@ def subject_of(certificate: bytes) -> Subject:
         raise CertificateError(f"the certificate names no node: {error}") from None
     found = _URI.fullmatch(uris[0]) if len(uris) == 1 else None
     if found is None:
-        raise CertificateError("the certificate does not have one URI shoal://CLUSTER/NODE")
+        raise CertificateError("the certificate must have exactly one URI, of the form shoal://CLUSTER/NODE")
     return Subject(found[1], found[2], _key_hash(parsed.public_key()))
 
 
@@ -153,7 +153,7 @@ def cluster_of(ca_pem: bytes) -> str:
     """Return the cluster id that all the authorities in `ca_pem` must share. Raises CertificateError."""
     clusters = {_cluster_of(root) for root in _roots(ca_pem)}
     if len(clusters) != 1:
-        raise CertificateError(f"the authorities are of several clusters: {', '.join(sorted(clusters))}")
+        raise CertificateError(f"the authorities belong to several clusters: {', '.join(sorted(clusters))}")
     return clusters.pop()
 
 
@@ -168,7 +168,7 @@ def root_of_key(ca_pem: bytes, key_pem: bytes) -> bytes:
     for root in _roots(ca_pem):
         if _key_hash(root.public_key()) == wanted:
             return root.public_bytes(Encoding.PEM)
-    raise CertificateError("the authority's key belongs to none of its certificates")
+    raise CertificateError("the authority's private key belongs to none of the CA certificates")
 
 
 def fingerprint(certificate: bytes) -> bytes:
@@ -205,7 +205,7 @@ def check_vouched(root: bytes, statement: bytes, signature: bytes) -> None:
     try:
         key.verify(signature, _STATEMENT + statement)
     except InvalidSignature:
-        raise CertificateError("the authority's key has not signed this") from None
+        raise CertificateError("the authority's key has not signed this message") from None
 
 
 def _roots(ca_pem: bytes) -> list[x509.Certificate]:
@@ -214,7 +214,7 @@ def _roots(ca_pem: bytes) -> list[x509.Certificate]:
     except ValueError as error:
         raise CertificateError(f"not the certificate of an authority: {error}") from None
     if len(found) > ROOTS_MAX:
-        raise CertificateError(f"{len(found)} authorities, at most {ROOTS_MAX} are allowed")
+        raise CertificateError(f"found {len(found)} authorities, but at most {ROOTS_MAX} are allowed")
     return found
 
 
@@ -235,7 +235,9 @@ def _hosts(signed: x509.Certificate | x509.CertificateSigningRequest) -> tuple[s
     except (x509.DuplicateExtension, ValueError) as error:
         raise CertificateError(f"the host names cannot be read: {error}") from None
     if len(hosts) > HOSTS_MAX:
-        raise CertificateError(f"{len(hosts)} names and addresses, at most {HOSTS_MAX} are allowed")
+        raise CertificateError(
+            f"got {len(hosts)} host names and addresses, but at most {HOSTS_MAX} are allowed"
+        )
     return hosts
 
 

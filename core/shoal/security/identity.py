@@ -76,10 +76,10 @@ def load_identity(directory: Path) -> TlsIdentity:
         if subject.cluster_id != cluster_of(ca_pem):
             raise CertificateError(f"the certificate belongs to another cluster, {subject.cluster_id!r}")
         if subject.key_hash != key_hash_of(key_pem):
-            raise CertificateError(f"{KEY_FILE} is not the key of {CERTIFICATE_FILE}")
+            raise CertificateError(f"{KEY_FILE} does not match {CERTIFICATE_FILE}")
         contexts = [_context(directory, ca_pem, accepts) for accepts in (False, False, True)]
     except (OSError, ValueError) as error:
-        advice = f"{directory} does not hold this node's identity, enrol it again: {error}"
+        advice = f"{directory} has no valid identity for this node; enrol it again: {error}"
         raise ConfigError("identity", remedy(error) or advice) from error
     dial, http, accept = contexts
     dial.set_alpn_protocols([PEERS])
@@ -168,7 +168,8 @@ def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    # A joining node has no certificate yet. link.py passes such a connection to enrolment or closes it.
+    # A client certificate is optional, because a joining node has none yet. link.py allows a connection without a
+    # certificate only for enrolment.
     context.verify_mode = ssl.CERT_OPTIONAL if accepts else ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     context.load_verify_locations(cadata=ca_pem.decode("ascii"))

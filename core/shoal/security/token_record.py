@@ -41,7 +41,7 @@ class TokenRecord(msgspec.Struct, frozen=True):
     incarnation: str = ""
     """The incarnation of the node's data directory when the record was written.
 
-    Under any other incarnation the node is a different member, and `index` is meaningless.
+    If the incarnation has changed since, the node is a new member and `index` no longer applies.
     """
 
 
@@ -54,7 +54,7 @@ def load_record(data_dir: Path) -> TokenRecord | None:
     try:
         record = msgspec.json.decode(path.read_bytes(), type=TokenRecord)
         if record.format != _FORMAT:
-            raise ValueError(f"it has format {record.format}, this release reads {_FORMAT}")
+            raise ValueError(f"the file has format {record.format}, but this release reads format {_FORMAT}")
     except FileNotFoundError:
         return None
     except (OSError, ValueError, RecursionError) as error:
@@ -77,4 +77,4 @@ def save_record(data_dir: Path, record: TokenRecord) -> None:
     try:
         write_durably(data_dir / RECORD_FILE, msgspec.json.format(msgspec.json.encode(kept)) + b"\n")
     except OSError as error:
-        raise ConfigError(RECORD_FILE, f"it cannot be written: {error.strerror or error}") from error
+        raise ConfigError(RECORD_FILE, f"the file cannot be written: {error.strerror or error}") from error

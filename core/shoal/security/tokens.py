@@ -1,9 +1,8 @@
 """Access tokens: who may read, append or administer, kept as SHA-256 hashes in `data_dir/tokens.json`.
 
-The text of a token is shown once, when it is created, and is never stored. A token has 256 random
-bits, so a plain SHA-256 is enough: there is nothing to guess. The server reads the file again when it
-changes, so that `shoal tokens` needs no running server and no restart. The nodes of a cluster share what is in their
-files (shoal.cluster.token_sync).
+A token's text is shown once, at creation, and is never stored. Its 256 random bits cannot be guessed, so a plain
+SHA-256 is enough. The server rereads the file when it changes, so `shoal tokens` needs no running server and no
+restart. The nodes of a cluster synchronise their token files (shoal.cluster.token_sync).
 
 Each role includes the ones before it: `read` < `append` < `admin`.
 """
@@ -76,7 +75,8 @@ def check_sendable(text: str) -> None:
     """Raise ConfigError if the token `text` contains a character that an HTTP header cannot carry."""
     if not (text.isascii() and text.isprintable()):
         raise ConfigError(
-            "token", "it holds a character that cannot be sent; write it as `shoal tokens create` printed it"
+            "token",
+            "it contains a character that cannot be sent; enter it exactly as `shoal tokens create` printed it",
         )
 
 
@@ -180,8 +180,8 @@ class TokenFile:
     def _note_revoked(self, token_id: str) -> None:
         """Add a revoked token's id to the `TokenRecord`, so that the revocation is sent to the cluster.
 
-        The id is added explicitly, because a power cut may have kept the token out of the record, and `tokens.json` may
-        be removed later.
+        The record may lack the id after a power cut. `tokens.json` cannot be relied on instead, because it may be
+        removed.
         """
         record = load_record(self.path.parent)
         if record is not None:
@@ -202,7 +202,7 @@ class TokenFile:
                 yield
         except OSError as error:
             raise ConfigError(
-                TOKENS_FILE, f"{self.path} is not changed: {error.strerror or error}"
+                TOKENS_FILE, f"{self.path} was not changed: {error.strerror or error}"
             ) from error
 
     def _stamp(self) -> tuple[int, int, int] | None:
@@ -221,7 +221,9 @@ class TokenFile:
             advice = remedy(error)
             raise ConfigError(TOKENS_FILE, advice) if advice else self._unusable(str(error)) from error
         if content.format != _FORMAT:
-            raise self._unusable(f"it has format {content.format}, this release reads {_FORMAT}")
+            raise self._unusable(
+                f"the file has format {content.format}, but this release reads format {_FORMAT}"
+            )
         return tuple(content.tokens)
 
     def _unusable(self, detail: str) -> ConfigError:

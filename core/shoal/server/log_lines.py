@@ -145,7 +145,7 @@ class PrintingHandler(logging.Handler):
     def _next(self) -> tuple[int, str] | None:
         """Wait for the next line to write, and return it.
 
-        Meanwhile, when a burst of repeated lines ends, queue the last line that the rate limiter suppressed.
+        If a burst of repeated lines ends during the wait, queue the burst's last suppressed line.
         """
         while True:
             with self._deciding:

@@ -171,7 +171,7 @@ class Shoald:
         """Open the node, in cluster mode together with its connections to the other members."""
         config, dependencies = self._config, self._dependencies
         if config.mode == "cluster":
-            # Imported late, because a standalone node does not need it.
+            # Import here, so that a standalone node does not load the cluster code.
             from shoal.cluster.cluster_node import ClusterNode
 
             self._cluster = await self._stack.enter_async_context(
@@ -320,7 +320,8 @@ class Shoald:
     async def touch_disk(self) -> None:
         """Return when the disk has responded to a read. Raises OSError."""
         journal = self._config.data_dir / "journal"
-        await run_job(self._node.journal_worker, partial(read_past_cache, journal))  # listing can block, too
+        # Run in a worker thread, because even listing the directory can block.
+        await run_job(self._node.journal_worker, partial(read_past_cache, journal))
 
     @property
     def must_reopen(self) -> asyncio.Event:
@@ -420,7 +421,7 @@ def require_tokens(config: Config, tokens: TokenFile) -> None:
         return
     if config.mode == "cluster":
         _log.warning(
-            "this node has no access tokens yet and refuses all requests. It gets those of its cluster when it joins. "
+            "this node has no access tokens yet and refuses all requests. It gets its cluster's tokens when it joins. "
             "If the cluster has none, create one on any node: shoal tokens create --role admin --data-dir %s",
             config.data_dir,
         )

@@ -49,8 +49,8 @@ def prepare_signals() -> None:
 def end_at_once_on(number: signal.Signals) -> None:
     """Make signal `number` end the process immediately.
 
-    The default action normally does so. PID 1 in a container needs a handler, because the kernel ignores signals to PID
-    1 that have none.
+    The signal's default action normally suffices. As PID 1 in a container, however, the process must install a handler,
+    or the kernel ignores the signal.
     """
     signal.signal(number, _end if os.getpid() == 1 else signal.SIG_DFL)
 
@@ -144,7 +144,7 @@ class Daemon:
                 await self._reload()
             except Exception:  # noqa: BLE001 - a failed reload is logged and must not stop the store
                 _log.exception(
-                    "not all files could be reloaded; the certificates, keys and tokens in use stay in use"
+                    "some files could not be reloaded; the current certificates, keys and tokens stay in use"
                 )
 
     async def _reload(self) -> None:

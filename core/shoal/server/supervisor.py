@@ -1,9 +1,8 @@
 """Restarts the background tasks of shoald when they fail.
 
-A task is meant to run until it is cancelled. If it raises, returns, or is cancelled by anything but `close`, it has
-failed. The failure is logged and reported to telemetry, and the task is restarted after a delay that doubles from
-`first_ms` to `most_ms`. After a run of at least `healthy_ms` the delay starts again at `first_ms`. A critical task is
-not restarted: its error is set in `failed`, and whoever awaits that ends the process.
+A task should run until `close` cancels it. Any other end is a failure, which is logged and reported to telemetry. The
+task is then restarted after a delay that doubles from `first_ms` to `most_ms`. A run of at least `healthy_ms` resets
+the delay. A critical task is not restarted: its error is set on the future `failed`, whose awaiter ends the process.
 """
 
 from __future__ import annotations
@@ -46,8 +45,8 @@ class _Child(NamedTuple):
 class Supervisor:
     """Runs and restarts background tasks. Create it in a running event loop, and use `async with` or `close`.
 
-    `jitter` returns numbers from 0 to 1, so that several nodes do not restart tasks at the same time. `failed` never
-    has a result, only the error of a critical task.
+    `jitter` returns a number from 0 to 1 that varies each delay, so that nodes do not restart tasks in step. The future
+    `failed` completes only with the error of a critical task.
     """
 
     def __init__(
@@ -73,7 +72,7 @@ class Supervisor:
         if self._closing:
             raise ShuttingDown(f"task {name!r} cannot be started: the node is shutting down")
         if name in self._tasks:
-            raise AlreadyExists(f"a task {name!r} is running already: use another name")
+            raise AlreadyExists(f"a task named {name!r} is already running: use another name")
         keeper = asyncio.create_task(self._supervise(_Child(name, run, critical)), name=f"shoal {name}")
         self._tasks[name] = keeper
         keeper.add_done_callback(self._on_task_done)
@@ -135,7 +134,7 @@ class Supervisor:
             return cause
         except Exception as error:  # noqa: BLE001 - reported, and the task restarted or the process ended
             return error
-        return InternalError("it returned, but should run until it is cancelled")
+        return InternalError("the task returned, but it should run until it is cancelled")
 
     def _ending(self) -> bool:
         """Return whether the supervising task is being cancelled, by `close` or by the event loop's shutdown."""

@@ -200,7 +200,7 @@ def open_storage(
             notes.append(
                 f"the interrupted install of a Raft snapshot up to entry {install.index} was completed"
             )
-        # Check only now, because the install above may have finished the rebuild.
+        # Look for the rebuild marker after the snapshot install, which may have finished the rebuild.
         rebuilding = (places.root / HOLLOW).exists()
         engine = open_databases(files, journal, places, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
@@ -215,7 +215,7 @@ def open_storage(
         else:
             journal.close()
             raise DatabaseCorrupt(
-                f"{error.detail}. The journal no longer holds everything, so it cannot be rebuilt: "
+                f"{error.detail}. The journal no longer holds everything needed to rebuild the database: "
                 "restore the data directory from a backup, or remove this node and add it again"
             ) from error
         engine = open_databases(files, journal, places, generation, settings, bare=rebuilding)
@@ -248,7 +248,7 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
         back = "the confirmation of the last update was interrupted, and the release before this one can no longer"
         return [f"{back} open the data of this node: run `shoal cluster confirm` again"]
     back = f"the data is at feature level {level}, so the release before this one can open it again"
-    return [f"{back}; when the update has proved itself, confirm it with `shoal cluster confirm`"]
+    return [f"{back}; once you are sure that the update works, confirm it with `shoal cluster confirm`"]
 
 
 def _others_have_all(journal: Journal) -> bool:
@@ -287,7 +287,7 @@ def open_databases(
             remove_orphans(files, engine, places.others(generation))
     except BaseException as error:
         engine.close()
-        # A constraint error means that the database holds rows from after its recorded last entry.
+        # A constraint fails if the database already has rows of a replayed entry, which means it is corrupt.
         if is_corrupt(error) or isinstance(error, apsw.ConstraintError):
             raise DatabaseCorrupt(f"{directory}: {error}") from error
         raise
@@ -300,17 +300,17 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
     (directory / SUSPECT).unlink(missing_ok=True)
     if engine.newest_applied > journal.last_index:
         raise StorageError(
-            f"{directory}: the database has entry {engine.newest_applied}, the journal ends at "
+            f"{directory}: the database has entry {engine.newest_applied}, but the journal ends at "
             f"{journal.last_index}; restore the data directory as a whole"
         )
     if journal.first_index > engine.oldest_applied + 1:
         raise StorageError(
-            f"{directory}: the journal begins at entry {journal.first_index}, the database ends at "
+            f"{directory}: the journal begins at entry {journal.first_index}, but the database ends at "
             f"{engine.oldest_applied}; restore the data directory as a whole"
         )
     through = _committed(journal, engine)
-    # Mark the files with the feature level first. Otherwise, if the replay were interrupted, an earlier release could
-    # continue it by its own rules.
+    # Mark the files with the feature level first, so that an older release cannot resume an interrupted replay under
+    # the old rules.
     engine.raise_file_level(level_at(journal.configurations, through))
     records = journal.read(engine.oldest_applied)
     level = level_at(journal.configurations, engine.oldest_applied)
@@ -379,7 +379,7 @@ def explained(error: BaseException, directory: Path) -> BaseException:
     if isinstance(error, apsw.Error):
         return StorageError(f"{directory}: {error}")
     _log.critical("a defect in shoal stops the node; please report it with this traceback", exc_info=error)
-    return StorageError(f"a defect in shoal ended the node, please report it with its log: {error!r}")
+    return StorageError(f"a defect in shoal ended the node; please report it with its log: {error!r}")
 
 
 def new_identity(config: Config, entropy: Callable[[int], bytes]) -> Identity:
@@ -394,10 +394,9 @@ def new_identity(config: Config, entropy: Callable[[int], bytes]) -> Identity:
 def remove_orphans(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
     """Remove the store files that the catalogue does not list, and return their paths.
 
-    Such a store was either dropped shortly before the node stopped, or created shortly before a power cut and not yet
-    committed in the catalogue. In the second case the leader resends its entries, which must not find a file that
-    already holds their events. `others` are the separate directories of stores. Files in them that belong to another
-    node are kept.
+    A file is orphaned if the node stopped just after its store was dropped, or lost power before the store's creation
+    was committed. In the second case the leader resends the store's entries, and they must be applied to an empty file.
+    `others` are the stores' separate directories, where the files of other nodes are left alone.
     """
     elsewhere = (path for directory in others for path in directory.glob("*-*.db"))
     found = {

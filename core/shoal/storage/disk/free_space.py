@@ -28,8 +28,8 @@ class FreeSpace:
     """Monitors the free space on one node's disk.
 
     `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume. Appends stop
-    while the reserve file is missing, because SQLite could otherwise fill the disk with no space left to release. If no
-    reserve is configured, appends resume once `needed_bytes`, the size of a journal segment, are free.
+    while the reserve file is missing, because there would be nothing to release if SQLite then filled the disk. If
+    no reserve is configured, appends resume once `needed_bytes`, the size of a journal segment, are free.
     """
 
     def __init__(
@@ -84,7 +84,7 @@ class FreeSpace:
         if self.full is None:
             self.full = self._why
             self._refuse(self.full)
-            _log.warning("%s; until then they are refused, but reads and deletes still work", self.full)
+            _log.warning("%s; until then appends are refused, but reads and deletes still work", self.full)
         if self._timer is None:
             self._timer = self._loop.call_later(RETRY_S, self.keep)
 

@@ -1,8 +1,7 @@
 """Locates the generations of a node's databases. A generation is one complete set of database files.
 
-`db/CURRENT` names the generation in use. A store can be configured with a directory of its own. The store's file of the
-first generation lies directly in that directory, as it did in releases without Raft snapshots. Files of later
-generations lie in its subdirectories `g<number>`.
+`db/CURRENT` names the generation in use. A store can be configured with a separate directory. There, the first
+generation is at the top level, as in releases without Raft snapshots, and later ones are in subdirectories `g<number>`.
 """
 
 from __future__ import annotations
@@ -84,7 +83,7 @@ def current_generation(files: Files, places: Places) -> str:
     if _GENERATION.fullmatch(name) is None:
         raise StorageError(
             f"{root / CURRENT} does not name a generation of the database, such as {FIRST_GENERATION}: "
-            f"write the name of the directory beside it into it, or restore {places.data_dir} from a backup"
+            f"write the generation directory's name into this file, or restore {places.data_dir} from a backup"
         )
     files.mkdir(places.directory(name))
     return name
@@ -94,7 +93,7 @@ def require_whole(name: str, data_dir: Path) -> None:
     """Raise StorageError if `name`, the content of CURRENT, shows that a restore is incomplete."""
     if name.startswith(RESTORING):
         raise StorageError(
-            f"{data_dir} does not hold all of its backup yet: run the same `shoal restore` once more"
+            f"the restore into {data_dir} is incomplete: run the same `shoal restore` once more"
         )
 
 

@@ -125,9 +125,9 @@ class Engine:
         self.bytes_pending = 0
         self.commits = 0
         self.copied_after = MAX_VERSION
-        """The last entry that a copy of the databases is sure to contain, while one is being made or installed.
+        """While the databases are being copied or a copy is being installed, the last entry that the copy surely has.
 
-        The journal must keep the later entries. The value is `MAX_VERSION` when there is no such copy.
+        The journal must keep all later entries. At other times the value is `MAX_VERSION`.
         """
 
     @property
@@ -242,7 +242,7 @@ class Engine:
             proposal = decode(record.payload)
         except CodecError as error:
             raise StorageError(
-                f"entry {record.index} of the journal: {error}. Install the release that wrote it again"
+                f"entry {record.index} of the journal: {error}. Install the release that wrote this entry"
             ) from error
         if len(record.payload) > ROW_BYTES:
             aside = self.directory.parent / "oversized"
@@ -298,11 +298,11 @@ class Engine:
         self.bytes_pending += sum(entry.size for entry in entries)
 
     def raise_file_level(self, level: int) -> None:
-        """Durably mark the database files with `level`, so that releases without that level refuse to open them.
+        """Durably mark the database files with feature level `level`, so that older releases refuse to open them.
 
-        An older release would decide the new level's entries by its own rules and reach a different state. The leader
-        therefore marks its files before it proposes the level. The catalogue is marked first. After a power cut, the
-        next start marks the remaining stores.
+        A release that lacks the level would apply new entries by the old rules and diverge. The leader therefore marks
+        its files before it proposes the level. The catalogue is marked first. After a power cut, the next start marks
+        the remaining stores.
         """
         if level <= self.file_level:
             return
@@ -441,7 +441,7 @@ class Engine:
         known = {self.path_of(name) for name in self.created}
         self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
         for name, store in list(self.stores.items()):
-            # The path differs if the rollback undid the dropping and recreation of a store with this name.
+            # If the rollback undid a drop and re-creation of this store, the open file is the wrong one.
             if name not in self.created or store.db.path != self.path_of(name):
                 self.stores.pop(name).close()
         for name in self.created:

@@ -153,7 +153,9 @@ class StoreReaders:
             async with asyncio.timeout(self._timeout_ms / 1_000):
                 yield running
         except TimeoutError as error:
-            raise Timeout("the read took longer than the store's timeout; ask for less at a time") from error
+            raise Timeout(
+                "the read took longer than the store's timeout; ask for less data per request"
+            ) from error
         finally:
             running.expire()
 
@@ -234,7 +236,8 @@ class StoreReaders:
             raise self._gone()
         # Accessing `store.connection` flushes buffered rows. Do it first, so that the flush cannot be interrupted.
         connection = store.connection
-        # Let only the progress handler abort this read. An interrupt from another thread could hit the next write.
+        # Abort this read only through the progress handler. An interrupt from another thread could arrive late and
+        # abort the next write on this connection.
         running.begin(None)
         with _limited(connection, running):
             return query(connection, *arguments)
@@ -322,9 +325,9 @@ class _EngineFetch(Protocol):
 class ReadSetFetcher:
     """Fetches the stored state that the state machine needs to decide commands.
 
-    The workers `pool` and `conditions` are reserved for this purpose, so client reads cannot delay them. An append
-    condition is evaluated on the single thread of `conditions` for at most `BRIEF_MS`. If it takes longer, it is run
-    again on the store's readers, so that quick conditions do not wait behind it.
+    The workers `pool` and `conditions` do nothing else, so client reads cannot delay them. An append condition first
+    runs on the single thread of `conditions`. If it exceeds `BRIEF_MS`, it is restarted on the store's readers, so that
+    it does not delay other conditions.
     """
 
     def __init__(

@@ -16,8 +16,8 @@ from shoal.types import MAX_VERSION, Query
 class SqlView:
     """A store's state as of the last applied entry, read directly from the writer's connection.
 
-    Accessing that connection flushes buffered rows, so each method accesses it only if it needs SQL. Settling a
-    subscription's events needs no SQL.
+    Accessing the connection flushes buffered rows, so methods avoid it when the answer is in memory, as it is for
+    acknowledgements of a subscription's events.
     """
 
     def __init__(self, store: StoreDb) -> None:

@@ -263,7 +263,7 @@ class StoreDb:
     def _with_chain(self, changes: list[RowsAppended], rows: list[Row]) -> list[tuple[Any, ...]]:
         """Convert `rows` to rows of the event table: replace names by their numeric ids, and add hash chain values.
 
-        The result is built column by column, because building each row separately would dominate the writer thread's
+        The result is built column by column, because building it row by row would take most of the writer thread's
         time.
         """
         heads = dict(head for change in changes for head in change.heads)
@@ -345,7 +345,7 @@ class StoreDb:
     def _begin_to_reclaim(self, number: int, head: Head) -> None:
         if self._reclaim_from(number, head):
             self.db.connection.execute("INSERT OR IGNORE INTO reclaim VALUES (?)", (number,))
-            self.reclaiming = True  # only a large stream needs further commits
+            self.reclaiming = True  # later commits remove the remaining rows
 
     def _cut(self, change: StreamCut) -> None:
         head = change.head
@@ -358,7 +358,7 @@ class StoreDb:
             if head.deletion is not None:
                 keep_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        execute(  # delete snapshots that predate the removed event of their version
+        execute(  # Delete each snapshot at a removed version if it was saved before that version's event.
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
             (change.stream_id, head.visible_from, number),

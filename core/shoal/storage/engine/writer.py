@@ -181,7 +181,7 @@ class Writer:
 
     def _unless_broken(self, job: Callable[[], object]) -> object:
         if self._broken is not None:
-            raise StorageError(f"the database failed, restart the node: {self._broken}")
+            raise StorageError(f"the database failed; restart the node: {self._broken}")
         return job()
 
     def _guarded(self, job: Callable[[], object], index: int) -> bool:

@@ -122,14 +122,14 @@ def decode_head(block: bytes | memoryview) -> tuple[SegmentHead, int]:
     if magic != MAGIC:
         raise SegmentError("not a journal segment")
     if version != FORMAT:
-        raise SegmentError(f"segment format {version}, this release reads {FORMAT}")
+        raise SegmentError(f"segment has format {version}, but this release reads format {FORMAT}")
     body = bytes(block[_HEADER_LEAD.size : _HEADER_LEAD.size + min(length, HEADER_BYTES)])
     if len(body) != length or xxh3_64(body) != checksum:
         raise SegmentError("segment header is damaged")
     try:
         return _head_decoder.decode(body), checksum
     except msgspec.MsgspecError as error:
-        raise SegmentError(f"segment header does not decode: {error}") from error
+        raise SegmentError(f"segment header cannot be decoded: {error}") from error
 
 
 def record_bytes(payload_length: int) -> int:

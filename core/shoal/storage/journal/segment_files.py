@@ -66,7 +66,7 @@ class SegmentFiles:
         if missing > 0:
             notes.append(
                 f"{path} is {missing:,} bytes shorter than when it was created, which a power cut cannot cause: "
-                "acknowledged events may be missing, compare with a backup"
+                "acknowledged events may be missing, so compare the data with a backup"
             )
         if found.torn:
             notes.append(
@@ -131,7 +131,8 @@ class SegmentFiles:
     def remove(self, path: Path) -> None:
         """Remove a segment durably."""
         self._files.unlink(path)
-        self._files.sync_dir(self._directory)  # after each removal, so that a power cut leaves no gap
+        # Sync after each removal, so that a power cut cannot leave a gap between the remaining segments.
+        self._files.sync_dir(self._directory)
 
 
 @contextmanager

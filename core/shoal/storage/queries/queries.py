@@ -65,8 +65,8 @@ The page's `next` cursor points past the scanned rows.
 SCOPED_POSITIONS = 100_000
 """The number of positions searched per page when a token limited to some streams reads by type or tag.
 
-A limit is needed because the type and tag indexes also list the events of all other streams. It applies to positions,
-not to index entries, so that the `next` cursor does not reveal how many events of the other streams match.
+The search must be bounded because the type and tag indexes also list the events of all other streams. Counting index
+entries instead of positions would let the `next` cursor reveal how many of those events match.
 """
 
 
@@ -135,7 +135,7 @@ def stream_rows_within(
 ) -> tuple[list[Row], int | None]:
     """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end."""
     backward = bounds.direction == "backward"
-    # Each page scans a limited number of positions, so it must begin where the previous one ended.
+    # A page scans a limited number of positions, so start at the position of the first requested version.
     start = connection.execute(
         "SELECT position FROM event WHERE stream = (SELECT id FROM stream WHERE name = ?) "  # noqa: S608 - constants
         f"AND version BETWEEN ? AND ? ORDER BY version {in_order(bounds)} LIMIT 1",
@@ -388,10 +388,10 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
 
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
-    """Return the latest snapshot at or before version `last` that covers the event of the same version.
+    """Return the latest snapshot at or before version `last` that was saved after the event of its version.
 
-    A snapshot covers that event if it was saved after the event. Timestamps show this order, because the state machine
-    gives each event a later timestamp than all snapshots saved before it.
+    The order is read from the timestamps: the state machine gives each event a later timestamp than all snapshots saved
+    before the event.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:

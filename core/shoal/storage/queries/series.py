@@ -111,8 +111,8 @@ def _grouped_json(
     paths = {name: _json_paths(name, path) for name, path in fields._asdict().items()}
     texts = ", ".join(f"{_text_at(each)} AS {name}" for name, each in paths.items())
     numbers = ", ".join(f"{_number_in(name)} AS {name}" for name in paths)
-    # OFFSET keeps SQLite from merging the subqueries, which would extract a value again at each use.
-    # `last` is a text that sorts like a `Value`, because max() takes no tuples.
+    # OFFSET keeps SQLite from merging the subqueries, which would repeat the JSON extraction at each use of a value.
+    # max() takes no tuples, so `last` encodes a `Value` as text with the same sort order.
     sql = f"""
         WITH texts AS (
             SELECT {events.time} - :start_us AS offset_us, e.position, {texts}

@@ -1,7 +1,7 @@
 """Chooses the positions of the events from which a series is computed.
 
 All events that may match are chosen if they fit within `EXACT_ROWS` and `EXACT_BYTES`. Otherwise a sample is chosen.
-Lists of positions go to and from SQLite as JSON, because each returned row would have to acquire the GIL.
+Lists of positions go to and from SQLite as one JSON value, because fetching each row separately acquires the GIL.
 """
 
 from __future__ import annotations
@@ -117,7 +117,8 @@ def _index_parts(
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
         versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        # Avoid the type index: skipping its out-of-scope entries may be why the unsampled query was too slow.
+        # Use only the stream index. The type index also lists events outside the token's scope, and skipping them may
+        # be what made the exact query too slow.
         if only and query.only_sample:
             return parts
     if query.event_type is not None:

@@ -24,7 +24,7 @@ LEAST_PAGES = 64
 KEPT_SHARE = 8
 """A file keeps one free page for every KEPT_SHARE used pages, for future rows.
 
-Releasing a free page costs a write, because SQLite has to move another page into its place.
+Returning a free page to the file system costs a write, because SQLite must move another page into its place.
 """
 
 
@@ -169,7 +169,7 @@ class Database:
     def has_much_free(self) -> bool:
         """Whether the file has enough free pages to make reclaiming them worthwhile.
 
-        A file that cannot shrink in place must be copied instead, so at least a quarter of it must be free.
+        If the file can shrink only by being copied, at least a quarter of its pages must be free.
         """
         least = (
             LEAST_PAGES

@@ -31,7 +31,7 @@ FORGET_IDS: Final = 5_000
 _BATCH_IDS: Final = 50
 """The number of ids per INSERT.
 
-Each statement releases the GIL to the event loop. A single-row statement would release it too briefly.
+The event loop can take the GIL while a statement runs, and a single-row statement would end too soon for that.
 """
 _UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
@@ -135,7 +135,8 @@ def keep_ids(
             "stored = excluded.stored WHERE excluded.version > version",
             [value for row in batch for value in row],
         )
-    if life_from is not None and known_from > 0:  # skip if possible: this scans all the stream's ids
+    # This call scans all the stream's ids, so make it only if some of them may have expired.
+    if life_from is not None and known_from > 0:
         _forget_ids_of(connection, stream, known_from)
 
 
@@ -185,7 +186,7 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLI
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
     """Remove a batch of the oldest deletion's event ids, if all have expired. Returns whether more may remain.
 
-    A stream's ids are removed only once all of them have expired, so the table may hold twice as many ids as are still
+    Because expired ids wait for the rest of their stream's ids, the table may hold twice as many ids as are still
     valid.
     """
     if not has_deletions(connection):

@@ -1,9 +1,8 @@
 """Handles payloads that exceed SQLite's row limit of 1,000,000,000 bytes.
 
-With limits configured above that, earlier releases acknowledged such events and then could not start again.
-The limits are now capped at what can be stored. An oversized payload that is already in a journal is moved to
-a file next to the databases, and the event names that file. The event keeps its position, so later events
-also keep the positions that were acknowledged.
+Earlier releases could be configured to acknowledge such events, and then failed to start. The size limits are now
+capped. An oversized payload that is already in a journal is moved to a file next to the databases, and the event stores
+the file's name instead. The event is kept so that later events keep their acknowledged positions.
 """
 
 from __future__ import annotations
@@ -65,7 +64,9 @@ def without_oversized(
         make_directory(files, directory)
         path = directory / f"{index}-{len(notes) + 1}"
         write_whole(files, path, payload)
-        notes.append(f"the database cannot hold a payload of {len(payload):,} bytes: it is in {path}")
+        notes.append(
+            f"a payload of {len(payload):,} bytes is too large for the database and was saved in {path}"
+        )
         return msgspec.json.encode({"kept_in": path.name, "bytes": len(payload)})
 
     return replace(proposal, commands=[_command(command, keep) for command in proposal.commands]), notes

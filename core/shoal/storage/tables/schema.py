@@ -152,8 +152,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE meta (key TEXT PRIMARY KEY, value) WITHOUT ROWID;
     CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
     """,
-    "",  # level 2: no table changes, but the new number locks out releases that know only level 1
-    "",  # level 3: likewise locks out releases that know only level 2
+    "",  # Feature level 2 changes no table. The empty migration locks out releases that lack that level.
+    "",  # feature level 3: also empty, to lock out releases that lack it
 )
 
 TOKENS: Final = "tokens"
@@ -198,7 +198,7 @@ def migrate(
     (done,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
     if done > len(migrations):
         raise StorageError(
-            f"{name}: written by a later release (schema {done}, this one knows {len(migrations)}). "
+            f"{name}: written by a later release (schema {done}, but this release supports up to {len(migrations)}). "
             "Install that release again"
         )
     for number, script in enumerate(migrations[done:through], start=done + 1):

@@ -31,7 +31,7 @@ SCAN_POSITIONS: Final = 20_000
 The page's `next` cursor points past the scanned positions.
 """
 
-_READING_US: Final = (  # as shoal.model.time.event_time.happened_us
+_READING_US: Final = (  # SQL version of shoal.model.time.event_time.happened_us
     f"CASE WHEN e.reading_us BETWEEN {FIRST_US} AND {LAST_US} THEN e.reading_us ELSE e.epoch_us END"
 )
 _RECORDED_US: Final = f"coalesce(e.occurred_us, {_READING_US})"

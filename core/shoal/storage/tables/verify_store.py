@@ -229,9 +229,7 @@ class StoreVerifier:
             for (position,) in rows:
                 expected += 1
                 if position != expected:
-                    self._found.add(
-                        f"{self._where}, position {position}", "the position before it is missing"
-                    )
+                    self._found.add(f"{self._where}, position {position}", "the previous position is missing")
                     return
 
     def _events(self) -> None:
@@ -351,7 +349,8 @@ class StoreVerifier:
     def _subscriptions(self) -> None:
         if not self._has_subscriptions():
             return
-        sql = (  # the constant second key lets the first slice include a damaged, empty name
+        # Paging starts after ("", -1). The constant 0 in the key thus includes a row whose name was corrupted to "".
+        sql = (
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"
         )
@@ -399,7 +398,7 @@ def check_structure(connection: apsw.Connection, where: str, found: Verification
             found.add(where, f"SQLite: {line}")
     for (version,) in connection.execute("PRAGMA user_version"):
         if version > schema:
-            found.add(where, f"its schema is {version}, this release knows {schema}")
+            found.add(where, f"the file has schema {version}, but this release supports up to {schema}")
 
 
 def check_meta(connection: apsw.Connection, where: str, found: Verification) -> None:
