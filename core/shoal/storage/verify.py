@@ -44,7 +44,7 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
     """Verify a data directory that no process uses. Raises DataDirLocked, StorageError."""
     current = data_dir / "db" / CURRENT
     if not current.exists():
-        raise StorageError(f"{data_dir} holds no store; name the node's data directory")
+        raise StorageError(f"{data_dir} holds no store; pass the node's data directory")
     lock = Lock(data_dir)
     try:
         found = Verification()
@@ -66,7 +66,7 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
             else:
                 found.add(
                     f"store {name}",
-                    f"{path.name} is not here; if the store has a data_dir of its own, verify it with the node running",
+                    f"{path.name} was not found; if the store has a data_dir of its own, verify while the node runs",
                 )
         return found
     finally:
@@ -87,9 +87,9 @@ def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
             if kept is not None and kept[0] != row_digest(stores):
                 found.add("the catalogue", "the list of stores does not match its digest")
             return stores
-    # Damage may have turned a number into a value of another type.
+    # ValueError and TypeError occur if damage has turned a stored number into a value of another type.
     except (*_UNREADABLE, ValueError, TypeError) as error:
-        found.add(str(path), f"it cannot be read: {error}")
+        found.add(str(path), f"the file cannot be read: {error}")
         return []
 
 
@@ -126,14 +126,14 @@ def verify_file(
     try:
         connection = open_connection(path, cache_bytes=8 * 1024 * 1024, vfs=vfs, read_only=True)
     except _UNREADABLE as error:
-        found.add(str(path), f"SQLite cannot read it: {error}")
+        found.add(str(path), f"SQLite cannot read the file: {error}")
         return
     try:
         structure = not running or path.stat().st_size <= CHECKED_BYTES
         verifier = StoreVerifier(connection, f"store {name}", found, lambda: progress("events", found.events))
         verifier.verify(structure=structure)
     except (*_UNREADABLE, FileNotFoundError) as error:
-        found.add(str(path), f"SQLite cannot read it: {error}")
+        found.add(str(path), f"SQLite cannot read the file: {error}")
     finally:
         connection.close()
 
@@ -159,17 +159,17 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
             continue
         found.records += len(read.records)
         if read.corrupt_at is not None:
-            found.add(f"{path}, byte {read.corrupt_at}", "a record that was durable does not verify")
+            found.add(f"{path}, byte {read.corrupt_at}", "a durable record is damaged")
         if before is not None and (before.head.sequence + 1, before.checksum) != (
             read.head.sequence,
             read.head.chain,
         ):
-            found.add(str(path), "it does not follow the segment before: one is missing")
+            found.add(str(path), "the preceding segment is missing")
         _check_segment_end(path, read, found)
         first_index = first_index or read.head.first_index
         last_index = max([read.head.first_index - 1, *(each.index for each in read.records)])
         before = read if read.corrupt_at is None else None
-    # A damaged segment has already been reported, and would also show up as a gap in this comparison.
+    # Compare the journal with the databases only if no segment is damaged, or the damage would be reported twice.
     if len(found.problems) == known:
         _compare(directory, (first_index, last_index), applied, found)
 
@@ -177,10 +177,12 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
 def _check_segment_end(path: Path, read: Scan, found: Verification) -> None:
     missing = read.head.size - path.stat().st_size
     if missing > 0:
-        found.add(str(path), f"it is {missing:,} bytes shorter than when it was created: it was truncated")
+        found.add(
+            str(path), f"the file was truncated: it is {missing:,} bytes shorter than when it was created"
+        )
     if read.torn:
         found.notes.append(
-            f"{path}: its last record, at byte {read.end}, is incomplete; the next start cuts it off"
+            f"{path}: its last record, at byte {read.end}, is incomplete; the next start discards that record"
         )
 
 
@@ -189,10 +191,12 @@ def _compare(directory: Path, journal: tuple[int, int], applied: list[int], foun
     newest, oldest = max(applied, default=0), min(applied, default=0)
     if newest > last:
         found.add(
-            str(directory), f"it ends at entry {last}, the database has entry {newest}: segments are missing"
+            str(directory),
+            f"the journal ends at entry {last}, but a database is at entry {newest}: segments are missing",
         )
     elif first > oldest + 1:
         found.add(
-            str(directory), f"it begins at entry {first}, the database ends at {oldest}: segments are missing"
+            str(directory),
+            f"the journal begins at entry {first}, but a database ends at entry {oldest}: segments are missing",
         )
     found.pending = max(0, last - oldest)

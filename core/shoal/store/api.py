@@ -218,8 +218,8 @@ class Streams(Protocol):
     ) -> list[Event]:
         """Return the events after position `after` that have any of `types`, ordered by position.
 
-        `count` works as in `read`. It may also be a mapping with the key `after` and one of the keys `count`, `limit`
-        and `batch_size`. Raises InvalidRequest if `types` is empty.
+        `count` works as in `read`. Instead of a number, `count` may be a mapping of options: `after`, and the number of
+        events as `count`, `limit` or `batch_size`. Raises InvalidRequest if `types` is empty.
         """
         selection = types_filter(types, since, until)
         return await self._read_selected(selection, *batch(count, after), "forward", consistency)

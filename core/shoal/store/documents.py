@@ -60,7 +60,7 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # The term alone is not enough, because terms start again after a restore.
+        # Add the term to the highest saved version. The term alone could be too low, because a restore resets terms.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -72,7 +72,7 @@ class PrivateDocument:
         command = SaveSnapshot(context.name, self._id, self._version, content, metadata=secrets)
         await context.submit(command, self._id, len(content) + len(secrets))
         if not self.writable:
-            raise OutcomeUnknown("the leader changed while this was being saved: try again")
+            raise OutcomeUnknown("the leader changed while the change was being saved: try again")
         while self._outdated:
             await context.submit(DeleteSnapshots(context.name, self._id, self._outdated.pop()), self._id, 0)
 
@@ -125,8 +125,8 @@ class PrivateCollection:
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # A former leader's late save of a new item may still land in the lowest free slot. Use that slot first, so that
-        # the same name cannot end up in two slots.
+        # A former leader's delayed save of a new item may still arrive in the lowest free slot. Write that slot first,
+        # so that the delayed save is superseded and the item cannot end up in two slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
@@ -167,7 +167,8 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        # If the term has changed, the slot that was just loaded would accept a save in the new term.
+        # Check the term again. A slot that was loaded after a term change belongs to the new term, and would wrongly
+        # accept this save.
         if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
@@ -249,7 +250,7 @@ class RevisedDocuments:
         context = self._context
         if context.leadership.feature_level < DEVICES:
             raise InvalidRequest(
-                f"this needs feature level {DEVICES}: confirm it with `shoal cluster confirm`"
+                f"this operation needs feature level {DEVICES}: confirm it with `shoal cluster confirm`"
             )
         document = SaveSnapshot(context.name, base.document_id, base.number + 1, content, metadata=secrets)
         command = AppendAndSave(context.name, [*writes], document=document, urgent=urgent)

@@ -150,8 +150,8 @@ class LocalRetention(Retention):
             if later and later[0].version < last:
                 event = await self._streams.read_event(stream_id, end, consistency="local")
                 return (
-                    f"they come after version {end}, which is dated {event.clock_time}. To remove it with "
-                    "them, use `shoal scavenge --before-version`"
+                    f"they come after version {end}, which is dated {event.clock_time}. To remove that "
+                    "event together with the old ones, use `shoal scavenge --before-version`"
                 )
         return None
 

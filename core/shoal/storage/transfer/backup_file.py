@@ -96,7 +96,7 @@ def decode_since(text: str) -> Since:
         return _since_decoder.decode(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     except ValueError as error:
         raise InvalidRequest(
-            "since is not what `shoal backup --after FILE` sends: leave it out for a whole backup",
+            "since must come from `shoal backup --after FILE`: leave it out for a whole backup",
             pointer="since",
         ) from error
 
@@ -238,12 +238,12 @@ def require_chain(files: Sequence[BackupFile]) -> None:
             before = file.digest
             continue
         if not base:
-            why = "is a whole backup, and only the first file can be one"
+            why = "is a whole backup, and only the first file may be a whole backup"
         elif base in given:
-            why = f"continues {given[base].path}: name it right after that file"
+            why = f"continues {given[base].path}: pass it directly after that file"
         else:
             why = (
                 f"is an increment that continues the backup {file.head.base_name!r} (SHA-256 {base.hex()}), which is "
-                "missing: name that file right before it"
+                "missing: pass that backup directly before the increment"
             )
         raise InvalidRequest(f"{file.path} {why}", pointer="FILE")

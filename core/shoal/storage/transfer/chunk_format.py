@@ -172,9 +172,9 @@ class ChunkReader:
         try:
             body: Body = _decoder.decode(content)
         except (msgspec.MsgspecError, RecursionError) as error:
-            raise refused(f"chunk {number} does not decode: {error}") from error
+            raise refused(f"chunk {number} cannot be decoded: {error}") from error
         if (number == 0) != isinstance(body, Manifest):
-            raise refused(f"chunk {number} is {type(body).__name__}")
+            raise refused(f"chunk {number} has the wrong type, {type(body).__name__}")
         self._number, self._before = number + 1, checksum
         return body
 
@@ -182,7 +182,7 @@ class ChunkReader:
 def refused(why: str) -> TransferRefused:
     """Return the error for a transfer that was refused and can be requested again."""
     return TransferRefused(
-        f"the Raft snapshot was refused: {why}; the local data is unchanged, request it again from the cursor"
+        f"the Raft snapshot was refused: {why}; request it again from the cursor (the local data is unchanged)"
     )
 
 
@@ -209,7 +209,7 @@ def decode_cursor(cursor: bytes | None) -> dict[tuple[str, int], StoreAt]:
     try:
         return {store.key: store for store in _cursor_decoder.decode(cursor)}
     except msgspec.MsgspecError as error:
-        raise refused(f"the cursor does not decode: {error}") from error
+        raise refused(f"the cursor cannot be decoded: {error}") from error
 
 
 # -- rows ----------------------------------------------------------------------------------------

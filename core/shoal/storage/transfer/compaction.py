@@ -115,7 +115,8 @@ class Compaction:
         if not self._next_generation.acquire(blocking=False):
             return
         if self._free_space.full is not None:
-            # Appends are already refused, and compaction will free space, so it may use the reserve.
+            # The disk is full and appends are already refused. Compaction frees space, so it may use the reserved
+            # space.
             self._free_space.release_reserve()
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:
@@ -123,7 +124,7 @@ class Compaction:
             await run_job(worker, copy.make)
             await self._writer.commit_and(partial(copy.take_over, self._readers))
             await run_job(worker, copy.remove_old)
-            _log.info("the databases were copied to files that can release free space")
+            _log.info("the databases were compacted, and their files can now shrink")
         finally:
             await run_job(worker, copy.close)
             self._next_generation.release()

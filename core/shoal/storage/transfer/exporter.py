@@ -165,13 +165,13 @@ class Exporter:
     def manifest(self) -> Manifest:
         """The manifest produced by `begin`."""
         if self._manifest is None:
-            raise StorageError("begin the transfer first")
+            raise StorageError("the transfer has not begun: call begin() first")
         return self._manifest
 
     @property
     def _held(self) -> TransferState:
         if self._state is None:
-            raise StorageError("hold the state first")
+            raise StorageError("the state is not pinned yet: call hold() first")
         return self._state
 
     def close(self) -> None:
@@ -189,9 +189,9 @@ class Exporter:
     def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
         """Choose the position at which a store's transfer starts.
 
-        The transfer starts after the receiver's last event. If the local event at that position is different, the
-        transfer starts from the beginning. A missing local event does not count as different, because it was deleted
-        with its stream and the other events are still valid.
+        Normally the transfer starts after the receiver's last event. If this node has a different event at that
+        position, the transfer starts from the beginning. If this node has no event there, the event was merely deleted,
+        so the receiver's other events are still valid.
         """
         connection = self._connection(self._engine.file_of(name, created_index))
         had = there.get((name, created_index), StoreAt(name, created_index))

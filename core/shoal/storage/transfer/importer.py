@@ -100,8 +100,8 @@ class Importer:
     def feed(self, chunk: bytes, *, events_only: bool = False) -> None:
         """Process the next chunk. After an error, only the first chunk of a transfer is accepted.
 
-        With `events_only`, the chunks of the other tables and the end marker are skipped. Use it when a later transfer
-        will continue this transfer.
+        With `events_only`, only events are imported; the other tables and the end marker are skipped. Use this option
+        when a later transfer will supply those tables.
         """
         try:
             with self._refusing():
@@ -139,12 +139,13 @@ class Importer:
         try:
             yield
         except (apsw.Error, OSError) as error:
-            # SQLite may already have rolled back, in which case a failed rollback hides the real error.
+            # SQLite may have rolled back by itself. Our rollback then fails too, and the real error is in
+            # `__context__`.
             causes = (error, error.__context__)
             if any(cause is not None and is_disk_full(cause) for cause in causes):
                 raise self._full() from error
             if isinstance(error, apsw.ConstraintError | apsw.MismatchError):
-                raise refused(f"a row does not fit: {error}") from error
+                raise refused(f"a row does not fit the schema: {error}") from error
             raise
         except (TypeError, ValueError, OverflowError) as error:
             raise refused(f"a row is invalid: {error}") from error
@@ -161,7 +162,7 @@ class Importer:
         if not understands(manifest):
             raise TransferRefused(
                 f"node {manifest.node_id} sends format {manifest.format} with schemas {manifest.schemas}, which this "
-                "release does not know: install the release of that node here"
+                "release cannot read: install the release that the sending node runs"
             )
         if manifest.cluster_id not in ("", self._identity.cluster_id):
             raise TransferRefused(
@@ -171,7 +172,7 @@ class Importer:
         for directory, missing in self._incoming.missing_bytes(manifest).items():
             free = self._files.free_bytes(directory)
             if free < missing:
-                raise self._full(f"{missing:,} bytes are needed at {directory}, {free:,} are free")
+                raise self._full(f"{missing:,} bytes are needed at {directory}, but only {free:,} are free")
         self._store_schema = manifest.schemas[1]
         self._incoming.begin(manifest)
 
@@ -191,7 +192,7 @@ class Importer:
     def _end_table(self, end: TableEnd) -> None:
         self._require_state()
         if self._incoming.database(end.store).digest_of(end.table) != end.digest:
-            raise refused(f"table {end.table!r} of store {end.store!r} is not what was sent")
+            raise refused(f"table {end.table!r} of store {end.store!r} does not match its digest")
         self._ends.append(end)
 
     def _end(self, end: End) -> None:
@@ -202,7 +203,7 @@ class Importer:
         if sorted(received) != sorted(wanted) or end.digest != whole_digest(state, self._ends):
             raise refused("the received tables are incomplete")
         if self._incoming.catalog.stores() != sorted(store.key for store in state.stores):
-            raise refused("the stores in the catalogue are not those that were received")
+            raise refused("the catalogue does not match the received stores")
         self._complete = True
 
     def _require_state(self) -> TransferState:
@@ -222,8 +223,8 @@ class Importer:
         state = self._require_complete()
         if state.index < journal.first_index - 1:
             raise TransferRefused(
-                f"the Raft snapshot is at entry {state.index}, and the journal begins at {journal.first_index}: "
-                "ask for a newer one"
+                f"the Raft snapshot is at entry {state.index}, but the journal begins at {journal.first_index}: "
+                "request a newer snapshot"
             )
         if not journal.has_space_to_reset():
             raise self._full()
@@ -271,7 +272,9 @@ class Importer:
             database.put_identity(self._identity.cluster_id, self._identity.incarnation)
             database.verify(found)
             if database.applied != (state.index, state.term):
-                found.add(database.path.name, f"it is as of entry {database.applied[0]}, not {state.index}")
+                found.add(
+                    database.path.name, f"the database is at entry {database.applied[0]}, not {state.index}"
+                )
         if not found.ok:
             self.abandon()
             problem = found.problems[0]
@@ -306,7 +309,9 @@ class ManifestOnly:
         """
         manifest = self._manifest
         if manifest.index < journal.first_index or journal.term_at(manifest.index) == manifest.term:
-            raise TransferRefused(f"entry {manifest.index} has arrived meanwhile: the journal stays as it is")
+            raise TransferRefused(
+                f"the journal stays as it is, because it has meanwhile reached entry {manifest.index}"
+            )
         if not journal.has_space_to_reset():
             raise DiskFull(DISK_FULL)
         journal.reset_to(manifest.index, manifest.term, manifest.configuration, manifest.configuration_index)
@@ -324,7 +329,7 @@ def for_a_witness(chunk: bytes, cluster_id: str | None, own: Own) -> ManifestOnl
     manifest = ChunkReader().read(chunk)
     if not isinstance(manifest, Manifest) or manifest.cluster_id != cluster_id:
         raise TransferRefused(
-            "a copy does not begin with a manifest of this cluster: correct the addresses of the peers"
+            "the Raft snapshot does not begin with this cluster's manifest: correct the addresses of the peers"
         )
     members = manifest.configuration.members
     mine = next((m for m in members if (m.node_id, m.incarnation) == (own.node_id, own.incarnation)), None)

@@ -63,7 +63,7 @@ class Incoming:
     def insert(self, table: str, rows: Sequence[Any]) -> None:
         """Insert rows. Raises TransferRefused if the table or the number of columns is wrong."""
         if table not in self.tables:
-            raise refused(f"there is no table {table!r} to be filled")
+            raise refused(f"rows were sent for the unknown table {table!r}")
         self._check(table, rows)
         self._insert(table, rows)
 
@@ -75,7 +75,7 @@ class Incoming:
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
         marks = ",".join("?" * self._columns[table])
-        # An event may reuse the id of a deleted event that was sent earlier, which it then replaces.
+        # A new event may reuse the id of an event that was sent and then deleted. REPLACE removes the deleted event.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
         with self.connection:  # insert all rows or none
             self.connection.executemany(sql, rows)
@@ -83,7 +83,7 @@ class Incoming:
     def digest_of(self, table: str) -> bytes:
         """The digest of a table's stored rows. Raises TransferRefused for an unknown table."""
         if table not in self.tables:
-            raise refused(f"there is no table {table!r} to be filled")
+            raise refused(f"rows were sent for the unknown table {table!r}")
         return digest_of(self.connection, table)
 
     def put_identity(self, cluster_id: str, incarnation: bytes) -> None:
@@ -195,7 +195,7 @@ class IncomingStore(Incoming):
     def _require(self, after: int) -> None:
         if after != self._last:
             raise refused(
-                f"{self.path.name} has the events up to {self._last}, those after {after} were sent"
+                f"{self.path.name} ends at position {self._last}, but the sender resumed after position {after}"
             )
 
     def derive(self) -> None:

@@ -101,7 +101,8 @@ class IncomingGeneration:
             found = IncomingStore(path, STORE_MIGRATIONS[:schema], vfs=self._vfs)
             self.stores[key] = found
             found.make_durable()
-            self.catalog.add_store(*key)  # last, so that every listed file exists and is readable
+            # List the store in the catalogue last, so that every listed file exists and is readable.
+            self.catalog.add_store(*key)
         return found
 
     def remove_store(self, key: StoreKey) -> None:
@@ -116,7 +117,7 @@ class IncomingGeneration:
     def store(self, key: StoreKey) -> IncomingStore:
         """Return the database of the store with this key. Raises TransferRefused if there is no such store."""
         if key not in self.stores:
-            raise refused(f"there is no store {key[0]!r} of entry {key[1]}")
+            raise refused(f"there is no store {key[0]!r} created by entry {key[1]}")
         return self.stores[key]
 
     def database(self, name: str) -> Incoming:
@@ -181,7 +182,8 @@ class IncomingGeneration:
     def old_stores(self) -> list[StoreKey]:
         """Return the stores that may have files in the generation being replaced.
 
-        The incoming stores are included, because the old catalogue may not have committed their creation.
+        The incoming stores are included, because a store's file can exist before the old catalogue has committed the
+        store's creation.
         """
         path = self._places.directory(self.replaces) / CATALOG
         if not path.exists():

@@ -75,7 +75,7 @@ class Copy:
         )
         term = self._journal.term_at(after)
         if term is None:
-            raise CopyStopped("the journal does not hold the last entry any more")
+            raise CopyStopped("the journal no longer contains the last applied entry")
         stores = sorted(self._stores.items())
         self._install = Install(
             after, term, configuration, index, next_generation(replaces), replaces, stores
@@ -95,7 +95,7 @@ class Copy:
             self._engine.file_of(*store): self._places.of_store(generation, store[0]) / store_file(*store)
             for store in self._stores.items()
         }
-        # The catalogue is copied last, because a partial copy without one is ignored after a power cut.
+        # Copy the catalogue last: after a power cut, a partial copy is ignored because it has no catalogue.
         files[self._engine.catalog.path] = self._places.directory(generation) / CATALOG
         self._clear()
         self._require_space(files)
@@ -129,14 +129,16 @@ class Copy:
                 needed[disk] = needed.get(disk, self._spared_bytes) + pages * connection.pragma("page_size")
             free = self._files.free_bytes(target.parent)
             if free < needed[disk]:
-                raise CopyStopped(f"{needed[disk]:,} bytes are needed at {target.parent}, {free:,} are free")
+                raise CopyStopped(
+                    f"{needed[disk]:,} bytes are needed at {target.parent}, but only {free:,} are free"
+                )
 
     def _copy(self, source: Path, target: Path) -> None:
         """Copy and sync one file as of its last commit. SQLite leaves out the free pages."""
         vfs = self._engine.settings.vfs
         with closing(open_connection(source, cache_bytes=CACHE_BYTES, vfs=vfs, read_only=True)) as connection:
             if connection.pragma("auto_vacuum") == 0:
-                # This pragma affects the copy. If the source already uses auto_vacuum, the copy inherits it.
+                # The pragma takes effect only in the copy that VACUUM INTO creates below.
                 connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
             connection.set_progress_handler(lambda: self._stop_reason(source) is not None, STEPS)
             try:
@@ -204,8 +206,8 @@ class Copy:
     def remove_old(self) -> None:
         """Remove the files of the replaced generation.
 
-        The journal keeps the entries that are newer than the copy until `db/INSTALL` is removed too, because a restart
-        before then replays them.
+        Until `db/INSTALL` is removed, a restart would replay the entries that are newer than the copy. The journal
+        therefore keeps those entries until then.
         """
         # Clear the plan first, so that `close` cannot remove the copy now in use if the removal below fails.
         install, self._install = self._planned, None

@@ -27,7 +27,7 @@ def check_event_count(count: int, limits: Limits, pointer: str) -> None:
     """Raise BodyTooLarge if one append has too many events."""
     if count > limits.events_per_append:
         raise BodyTooLarge(
-            f"{count} events in one append, {limits.events_per_append} are allowed", pointer=pointer
+            f"the append has {count} events, but the limit is {limits.events_per_append}", pointer=pointer
         )
 
 
@@ -37,7 +37,7 @@ def check_writes(stream_ids: Sequence[str], event_count: int, limits: Limits) ->
         raise InvalidRequest("an append needs at least one write", pointer="/writes")
     if len(stream_ids) > limits.writes_per_append:
         raise BodyTooLarge(
-            f"{len(stream_ids)} writes in one append, {limits.writes_per_append} are allowed",
+            f"the append has {len(stream_ids)} writes, but the limit is {limits.writes_per_append}",
             pointer="/writes",
         )
     check_event_count(event_count, limits, "/writes")
@@ -45,7 +45,7 @@ def check_writes(stream_ids: Sequence[str], event_count: int, limits: Limits) ->
     for index, stream_id in enumerate(stream_ids):
         if stream_id in seen:
             raise InvalidRequest(
-                f"the stream {stream_id!r} is in two writes, make them one",
+                f"stream {stream_id!r} appears in two writes: merge them",
                 pointer=f"/writes/{index}/stream_id",
             )
         seen.add(stream_id)

@@ -46,7 +46,7 @@ async def follow(
     if is_default and cursor is not None and await follow(read, cursor, 1):
         warn_caller(
             TruncatedReadWarning(
-                f"this read has no count, so it returned only {count} events and left out the others: pass "
+                f"no count was given, so the read was truncated to {count} events: pass "
                 "count=None (batch_size=None in shoal.gateway) to read all, or the number that you want"
             )
         )

@@ -145,7 +145,7 @@ class Search(msgspec.Struct, frozen=True):
 class Hit(NamedTuple):
     """The first event that matches an append condition.
 
-    If `stream_id` is None, the possible match is an event at or before `position` that has since been removed.
+    A `stream_id` of None means that a removed event, at or before `position`, may have matched.
     """
 
     position: int

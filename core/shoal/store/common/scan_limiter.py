@@ -35,7 +35,7 @@ class ReadLimiter:
                 await self._slots.acquire()
         except TimeoutError as error:
             raise Timeout(
-                f"other {self._work} kept the node busy for {self._timeout_ms} ms; send fewer at once, or try later"
+                f"other {self._work} kept the node busy for {self._timeout_ms} ms; send fewer at once, or retry later"
             ) from error
         finally:
             self._waiting -= 1

@@ -35,9 +35,9 @@ async def check_bounds(
 ) -> None:
     """Raise InvalidRequest if a bound looks like seconds or milliseconds rather than microseconds.
 
-    Read as microseconds, such a number is a time around 1970, so it is accepted if the store has events from that time.
-    `bounds` maps parameter names to times. With `patterns`, only matching streams are searched, so that the error
-    reveals nothing about other streams.
+    In microseconds, a number that small is a time around 1970, so the bound is accepted only if the store has events
+    from 1970. `bounds` maps parameter names to times. With `patterns`, only matching streams are searched, so that the
+    error reveals nothing about other streams.
     """
     for name, value in bounds.items():
         if value is not None and is_doubtful_bound(time_us := parse_timestamp(value, name)):

@@ -31,7 +31,7 @@ KeepAlive = Callable[[str, str], Coroutine[Any, Any, None]]
 It takes the subscription name and the consumer name.
 """
 T = TypeVar("T")
-_LEFT = "this consumer was left; call subscribe for another"
+_LEFT = "this consumer was left when its `async with` block ended; call subscribe again"
 
 
 def own_name() -> str:
@@ -118,7 +118,8 @@ class Acks:
             dead, self._dead = self._dead, []
         if dead:
             raise LeaseExpired(
-                f"{len(dead)} acked events were not leased any more, and will be delivered again", leases=dead
+                f"{len(dead)} events were acked after their leases expired, and will be delivered again",
+                leases=dead,
             )
 
     async def _send(self, leases: list[str]) -> None:
@@ -185,7 +186,7 @@ class PullingConsumer(Consumer):
 
     async def __aenter__(self) -> Self:
         if self._state != "new":
-            raise RuntimeError("a consumer can be entered once; call subscribe for another")
+            raise RuntimeError("a consumer can only be entered once; call subscribe again")
         self._options = (await self._create()).options
         self._pace = Pace(self._options)
         self._state = "entered"
@@ -253,7 +254,7 @@ class PullingConsumer(Consumer):
                 else "enter the consumer first: `async with store.subscriptions.subscribe(...) as consumer`"
             )
         if self._iterating:
-            raise RuntimeError("another task iterates over this consumer; subscribe once for each task")
+            raise RuntimeError("another task is iterating over this consumer; subscribe once per task")
         self._iterating = True
 
     async def _fill(self) -> None:
@@ -320,8 +321,8 @@ class PullingConsumer(Consumer):
         self._check_not_left()
         self._handed = None
         self._acks.add(event.lease)
-        # Flush after a redelivered event, because the next event may crash the consumer before the acks are sent. Also
-        # flush while a pull is waiting, because the next ack may not come for a long time.
+        # Flush after a redelivered event: the consumer may have crashed on the next event before, and another crash
+        # would lose the ack again. Also flush while a pull is waiting, because the next ack may be a long way off.
         if (
             event.attempt > 1
             or event.lease == self._last_lease
@@ -333,7 +334,7 @@ class PullingConsumer(Consumer):
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
     ) -> None:
-        # Earlier acks are sent first, so LeaseExpired may name their events.
+        # This call first sends the queued acks, so LeaseExpired may also name previously acked events.
         self._check_not_left()
         self._handed = None
         expired: LeaseExpired | None = None
@@ -379,7 +380,9 @@ class PullingConsumer(Consumer):
 
     def _check_not_left(self) -> None:
         if self._state == "left":
-            raise RuntimeError("this consumer was left: what it had leased is given back")
+            raise RuntimeError(
+                "this consumer was left when its `async with` block ended, and its leases were released"
+            )
 
     # -- a pool of workers -----------------------------------------------------------------------
 
@@ -392,7 +395,7 @@ class PullingConsumer(Consumer):
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)
             self._pace.least = self._options.pool_size
             while True:
-                # Ignore acks that came too late: their events were delivered again, and no caller waits for the result.
+                # LeaseExpired means that earlier acks came too late. Their events were redelivered, so ignore it.
                 with suppress(LeaseExpired):
                     await self._fill()
                 events = list(self._buffer)

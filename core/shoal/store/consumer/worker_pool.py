@@ -112,7 +112,7 @@ class Pool:
         try:
             self._lost.update(await self._settler.keep(kept) if kept else ())
         except ShoalError as error:  # handlers continue; if the error is permanent, their acks will raise it
-            _log.info("subscription %r: its events were not extended: %s", self._settler.name, error)
+            _log.info("subscription %r: the leases could not be extended: %s", self._settler.name, error)
             if self._settler.is_overdue:
                 self._lost.update(kept)
 
@@ -140,7 +140,7 @@ class Pool:
                 await handling
         except Exception as error:  # noqa: BLE001 - any exception means that the event has failed
             _log.exception(
-                "subscription %r: the handler failed at %s@%d, which is retried, and parked after %d retries",
+                "subscription %r: the handler failed at %s@%d, which is retried up to %d times and then parked",
                 *(
                     self._settler.name,
                     escape_controls(event.stream_id),
@@ -152,7 +152,7 @@ class Pool:
         else:
             if not isawaitable(handling):
                 raise TypeError(
-                    "the handler must be an `async def` function: this one was called and not awaited"
+                    "the handler must be an `async def` function, but its result is not awaitable"
                 )
         if telemetry.enabled(telemetry.EMITTER_BROADCAST):
             duration_ns = time.perf_counter_ns() - began_ns
@@ -168,8 +168,8 @@ class Pool:
                 await self._settler.nack(event, reason=reason_of(failure))
         except LeaseExpired:
             _log.warning(
-                "subscription %r: others have events that were handled here, %s@%d or one before it. If handlers need "
-                "longer than max_work_ms, %d ms, raise it; if they block the event loop, use asyncio.to_thread",
+                "subscription %r: the lease on %s@%d or an earlier event expired, so it was redelivered. If handlers "
+                "need more than %d ms, increase max_work_ms; if they block the event loop, use asyncio.to_thread",
                 *(self._settler.name, escape_controls(event.stream_id), event.version, self._max_work_ms),
             )
 

@@ -75,7 +75,7 @@ class CommandQueue:
             taken, term = self.lanes.take(self._conditions.is_current), consensus.term
             # Commands that a follower forwarded in an earlier term are dropped, because the follower will resend them.
             return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
-        # A new leader that does not serve yet keeps its commands queued.
+        # A newly elected leader that is not ready to serve has nobody to forward to, so its commands stay queued.
         leader = consensus.leader if consensus.role != "leader" else None
         if leader is not None and self._forwarding.may_forward(consensus.term):
             batch = self._own_only(self.lanes.take(None))
@@ -87,7 +87,7 @@ class CommandQueue:
         """Return the commands that were submitted on this node and may be forwarded. Fail leader-only commands."""
         for pending in batch:
             if isinstance(pending.command, _LEADER_ONLY):
-                pending.fail(NoLeader("this node no longer leads"))
+                pending.fail(NoLeader("this node is no longer the leader"))
         return [p for p in batch if p.origin is None and not isinstance(p.command, _LEADER_ONLY)]
 
     def _forward(self, batch: list[Pending], leader: str) -> None:
@@ -120,7 +120,7 @@ class CommandQueue:
 
     def _late(self) -> ShoalError:
         if self._consensus.serves or self._consensus.leader is not None:
-            return Timeout("the store was too busy to take the command in time")
+            return Timeout("the store was too busy to accept the command in time")
         return NoLeader("no leader was elected in time: too few nodes of the cluster can reach each other")
 
     def fail_all(self, error: BaseException) -> None:

@@ -83,7 +83,7 @@ class Conditions:
         elif checked.hit is None:
             holds = checked.after >= memory.base
         elif checked.hit.stream_id is None:
-            holds = True  # removed events never come back
+            holds = True  # the match is a removed event, so no later delete can change the result
         else:
             holds = memory.is_readable(checked.hit.stream_id, checked.hit.version, checked.deletes)
         if not holds:
@@ -170,5 +170,5 @@ async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: 
 def _condition(pending: Pending) -> Condition:
     command = pending.command
     if not isinstance(command, Append) or command.condition is None:
-        raise TypeError(f"{type(command).__name__} without a condition")
+        raise TypeError(f"{type(command).__name__} cannot be checked without a condition")
     return command.condition

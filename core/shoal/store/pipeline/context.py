@@ -106,7 +106,7 @@ class StoreContext:
         )
         """Limits concurrent aggregations to save memory.
 
-        A slot is held per page, so short ones can overtake long ones.
+        An aggregation holds its slot for one page at a time, so short aggregations can overtake long ones.
         """
         self.timeout_ms = timeout_ms
         self._partitions = writer_partitions
@@ -190,10 +190,11 @@ class StoreContext:
     ) -> T:
         """Call `read` at the given consistency level. Raises the errors of `read_barrier` and of `read`.
 
-        Normally `read` runs concurrently with the request for the read index. If that index turns out not to have been
-        applied yet, `read` is repeated once it is. In two cases the read barrier comes first instead. One is when the
-        previous read had to wait, because this read would probably run twice. The other is an `in_memory` read, which
-        is too fast to gain from concurrency.
+        Normally `read` runs while the read index is being requested, and is repeated if this node had not applied that
+        index yet. In two cases `read` waits for the read barrier instead:
+
+        - The previous read had to wait, so this read would probably run twice.
+        - The read is `in_memory`, and so too fast to gain from concurrency.
         """
         if self._needs_no_barrier(consistency):
             return await read()
@@ -224,7 +225,7 @@ class StoreContext:
         self._require_open()
         if consistency is not None and consistency not in _CONSISTENCIES:
             raise InvalidRequest(
-                f"consistency is {', '.join(_CONSISTENCIES[:-1])} or {_CONSISTENCIES[-1]}",
+                f"consistency must be {', '.join(_CONSISTENCIES[:-1])} or {_CONSISTENCIES[-1]}",
                 pointer="consistency",
             )
         if consistency == "local":

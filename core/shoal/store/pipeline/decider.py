@@ -306,11 +306,11 @@ class Decider:
     def flush(self) -> None:
         """Pass the decided entries to the writer thread. Call this before reading on the writer's connection.
 
-        The sequencer flushes after making the next proposal. The writer then works while the disk syncs, rather than
-        competing with callers that process their responses.
+        The sequencer flushes after making the next proposal. The writer thread then runs during that proposal's disk
+        sync, and does not compete for the CPU with callers that are processing their responses.
 
-        Small entries are flushed in batches, for two reasons. Waking the writer for every entry accounts for a fifth of
-        a lone caller's latency. And inserting hundreds of rows at once takes only a quarter of the time per row.
+        Small entries are flushed in batches. Waking the writer for every entry would cause a fifth of a single client's
+        latency, and a batch of hundreds of rows takes only a quarter of the time per row.
         """
         if self._decided:
             self._applier.apply(self._decided)

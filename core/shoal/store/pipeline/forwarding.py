@@ -117,8 +117,8 @@ class Forwarding:
     def may_forward(self, term: int) -> bool:
         """Return whether new commands may be forwarded.
 
-        New commands must wait while any command from an earlier term is unresolved, because that command may have to be
-        forwarded again first.
+        An unresolved command from an earlier term may have to be forwarded again. New commands wait until it is
+        resolved, so that they do not overtake it.
         """
         oldest = next(iter(self._sent.values()), None)
         return not self.full and (oldest is None or oldest.term == term)

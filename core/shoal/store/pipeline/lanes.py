@@ -105,7 +105,8 @@ class Lanes:
             waiting += len(self._held.get(key, ()))
         if waiting >= limit or (self._bytes and self._bytes + pending.size > QUEUED_BYTES):
             raise TooBusy(
-                f"{waiting} appends wait in this writer partition; try again later", retry_after_ms=1_000
+                f"{waiting} appends are already queued in this writer partition; try again later",
+                retry_after_ms=1_000,
             )
         self._bytes += pending.size
         self._append(queue, pending)
@@ -186,7 +187,7 @@ class Lanes:
         mixed: set[tuple[str, int]] = set()
         for pending in reversed(batch):
             queue = self._queues.setdefault(pending.key, deque())
-            # An older command has already been put back, so this lane must be sorted.
+            # The lane already starts with an older command, so prepending this command breaks the order. Sort later.
             if queue and queue[0].place < pending.place:
                 mixed.add(pending.key)
             queue.appendleft(pending)
@@ -207,7 +208,9 @@ class Lanes:
         for pending in [each for held in self._held.values() for each in held]:
             if pending.deadline_ms <= now_ms:
                 self.drop(pending)
-                pending.fail(Timeout("looking up the condition took too long; name rarer types or tags"))
+                pending.fail(
+                    Timeout("looking up the condition took too long; use more selective types or tags")
+                )
 
     def drop_store(self, store: str) -> None:
         """Fail the commands for a dropped store, so that they cannot reach a new store with the same name."""

@@ -55,9 +55,11 @@ class InFlight(msgspec.Struct, eq=False):
 def needs_space(command: Command) -> bool:
     """Return whether the command must be refused while the disk is full.
 
-    Commands that free space or settle events are allowed. So is an append to a system stream, because it records a
-    removal that frees more space than the append takes. Saving a private document is also allowed: it replaces the
-    previous version, and alarms depend on it to report the full disk.
+    These commands are allowed on a full disk:
+
+    - Commands that free space or settle events.
+    - Appends to a system stream. They record a removal, which frees more space than the record takes.
+    - Saves of a private document. They replace the previous version, and alarms need them to report the full disk.
     """
     if isinstance(command, AppendAndSave):
         return not command.urgent
@@ -100,7 +102,7 @@ def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
     if found != event_time.disagreement:
         event_time.disagreement = found
         if found is None:
-            _log.info("the clock and the times of events agree again")
+            _log.info("the clock and the event timestamps agree again")
         else:
             now, clocks, latest = map(timestamp, (times.time_us, reading_us, latest_us))
             _log.warning(_DISAGREEMENTS[found].format(now=now, clock=clocks, latest=latest))
@@ -109,11 +111,11 @@ def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
 
 _DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
     "order-ahead": (
-        "the latest event has the timestamp {latest}, and it is {now}: a clock was wrong. Timestamps continue from "
-        "there, since they keep the order of events; clock_time shows when an event happened"
+        "the latest event has the timestamp {latest}, but the time is now {now}: a clock was wrong. To keep events in "
+        "order, new timestamps continue from the latest one; clock_time shows when an event happened"
     ),
     "clock-not-believed": (
-        "this board's clock reads {clock}, which is not trusted: events get {now} as their time. Have the clock "
+        "this board's clock reads {clock}, which is not trusted: events are stamped {now} instead. Keep the clock "
         "synchronised (chrony, systemd-timesyncd), or set the time: shoal cluster time --now"
     ),
 }

@@ -249,7 +249,7 @@ class Sequencer:
         good = storable(batch, self.decider)
         if len(good) == len(batch):  # No single command causes the error, so the node cannot continue.
             self._in_flight = InFlight(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
-            self._break(RuntimeError("an entry cannot be proposed, though each of its commands can"))
+            self._break(RuntimeError("an entry cannot be proposed, although each of its commands is valid"))
         elif good:
             self._propose(good, use_reserve=use_reserve)
         else:
@@ -303,7 +303,7 @@ class Sequencer:
 
     def _queue_forwarded(self, pending: Pending) -> None:
         if self._closing:
-            raise ShuttingDown("the leader is closing")
+            raise ShuttingDown("the leader is shutting down")
         self._require_space(pending.command)
         self._queue.put(pending, LANE_LIMIT)
         self._keep_sweeping()

@@ -46,7 +46,7 @@ def check(expected: StateDigest, stores: Mapping[str, StoreMemory]) -> None:
             f"{name} at position {memory.state.position}" for name, memory in sorted(stores.items())
         )
         raise StateDiverged(
-            f"after entry {expected.index} this node's state ({held}) has the digest {own:016x}, the leader's "
+            f"after entry {expected.index} this node's state ({held}) has the digest {own:016x}, but the leader has "
             f"{expected.digest:016x}: the databases are set aside at the next start and copied again from the leader. "
             "If this error recurs, remove this node and add it again"
         )

@@ -104,7 +104,7 @@ class StoreMemory:
     def learn(self, stream_id: str, head: Head | None) -> None:
         """Cache a stream head from the read set of an entry.
 
-        Only the sequencer may call this method, because only its reads are never outdated.
+        Only the sequencer may call this method, because a head that any other task has read may be outdated.
         """
         self._heads.setdefault(stream_id, head)
 

@@ -103,15 +103,14 @@ class Aggregation:
         if until_us is None:
             return last, last
         begins_at = first.begins_at
-        # The times of removed events are unknown. They are only known to precede the arrival of the first remaining
-        # event.
+        # The times of removed events are unknown, but they all happened before the first remaining event arrived.
         certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
                 stream_id,
                 begins_at,
                 f"the events of {stream_id!r} before version {begins_at} were removed, so it is unknown which of them "
-                f"had happened by then: fold until {timestamp(certain_us)} or later, or up to a version",
+                f"had happened by that time: aggregate until {timestamp(certain_us)} or later, or up to a version",
             )
         latest = await read(stream_id, last, 1, "backward", until=until_us, consistency=consistency)
         if not latest and begins_at is not None:
@@ -155,8 +154,7 @@ class Aggregation:
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
-        # A fold from the right needs the whole stream. It handles the oldest events last, so it cannot start from a
-        # snapshot.
+        # A right fold handles the oldest events last, so no snapshot can stand in for them if they were removed.
         if at is None or direction == "backward":
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)

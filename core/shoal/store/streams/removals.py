@@ -63,7 +63,7 @@ def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int 
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
         trust = now_us, clock.since_us
-    # The clock is not trusted and the client may know the time better, so only absurd event times are capped.
+    # This node's clock is not trusted, so the clients' event times are used unless they are far in the future.
     else:
         trust = None if quality == "unknown" else max(now_us, before_us) + MAX_CLOCK_LAG_US, MAX_VERSION
     return next(
@@ -95,8 +95,8 @@ def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
     if latest is None or latest.version < end - 1:
         has = "no snapshot" if latest is None else f"no snapshot later than version {latest.version}"
         raise NotCovered(
-            f"stream {stream_id!r} has {has}, and without one it could not be aggregated after the removal. Save a "
+            f"stream {stream_id!r} has {has}, so it could not be aggregated after the removal. Save a "
             f"snapshot of version {end - 1} or later first (`shoal snapshot save`), or turn this check off "
-            "(--no-snapshot, over HTTP require_snapshot: false)",
+            "(pass --no-snapshot, or require_snapshot: false over HTTP)",
             pointer="require_snapshot",
         )

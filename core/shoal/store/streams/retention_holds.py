@@ -39,9 +39,9 @@ class Backlog(NamedTuple):
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
     """Return the current time if the subscription's retention hold has expired, else None.
 
-    The hold expires when the subscription has been stalled for too long, and then protects only recent events. Like
-    every rule about age, expiry applies only while the clock is trusted. Otherwise a large clock correction could end
-    the protection.
+    The hold expires when the subscription has been stalled for too long. An expired hold protects only recent events. A
+    hold can expire only while the clock is trusted, because otherwise a large clock correction could end the
+    protection.
     """
     now_us = context.steady_us()
     if now_us is None:

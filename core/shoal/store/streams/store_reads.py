@@ -78,7 +78,8 @@ async def tail_all(
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
     """Yield pages of the selected events after position `at` indefinitely.
 
-    A page that reaches the store's head is yielded with the head's position, and the caller then waits for new events.
+    A page that reaches the store's last position is yielded together with that position. The caller must then wait for
+    new events.
     """
     limits = context.limits
     count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)

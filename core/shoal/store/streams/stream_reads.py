@@ -124,7 +124,7 @@ async def _fetch_head(context: StoreContext, stream_id: str) -> Head | None:
     times_trimmed = before.times_trimmed
     found: Head | None = await context.reader.run(context.queries.head, stream_id)
     before.learn_from_read(stream_id, found, times_trimmed)
-    # Look the memory up again, because the store may have been dropped and created again during the query.
+    # Read `context.memory` again, because the store may have been dropped and recreated during the query.
     memory = context.memory
     return memory.head(stream_id) if memory.knows(stream_id) else found
 

@@ -161,7 +161,8 @@ class LocalStreams(InProcessStreams):
         count = size = 0
         for write in writes:
             stream_id = write.stream_id
-            # Skip validating the id of a stream that was appended to recently. System streams must always be refused.
+            # The id of a recently appended stream is known to be valid, so it is not validated again. The exception is
+            # a system stream, to which clients may not append.
             if (
                 type(stream_id) is not str
                 or stream_id not in memory.tail
@@ -322,7 +323,7 @@ class LocalStreams(InProcessStreams):
         found = [stream for stream in stored if stream.stream_id not in changed]
         listed = stream_reads.listed(prefix, pattern, after, system=system)
         found += [StreamInfo(n, head.version) for n, head in changed.items() if head.live and listed(n)]
-        # The order of code points equals SQLite's order of UTF-8 bytes.
+        # Python sorts strings by code point, which gives the same order as SQLite's comparison of UTF-8 bytes.
         found.sort(key=attrgetter("stream_id"))
         del found[count:]
         return StreamsPage(found, found[-1].stream_id if len(found) == count else None)
@@ -382,7 +383,7 @@ class LocalStreams(InProcessStreams):
         if len(rows) > 1:
             candidates = [{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in rows]
             raise Ambiguous(
-                f"{len(rows)} streams have an event {event_id!r}; choose one with stream=",
+                f"{len(rows)} streams have an event {event_id!r}; pass stream= to choose the stream",
                 candidates=candidates,
             )
         return Event.of_row(rows[0])

@@ -143,8 +143,8 @@ class Dispatcher:
         if call.timed_out:
             options = self.delivery.options
             raise LeaseExpired(
-                f"consumer {consumer!r} has neither settled nor extended anything for {options.consumer_timeout_ms} ms "
-                f"after an event was overdue; its acks count until others get the events. Reconnect to continue"
+                f"consumer {consumer!r} has not settled or extended a lease for {options.consumer_timeout_ms} ms "
+                f"after an ack timeout; late acks are accepted until the events are redelivered. Reconnect to continue"
             )
 
     def _enter(self, consumer: str, *, pushed: bool = False) -> OpenCall:
@@ -162,8 +162,8 @@ class Dispatcher:
             # Warn only once, because the problem recurs until an option or the consumer is changed.
             self._logged_overdue = True
             _log.warning(
-                "subscription %r: consumer %r has not acked %s@%d within ack_timeout_ms, %d ms, so others may take it. "
-                "If the work takes longer, extend the event meanwhile (subscription.run does), or raise ack_timeout_ms",
+                "subscription %r: consumer %r has not acked %s@%d within ack_timeout_ms (%d ms), so it may be "
+                "redelivered. For longer work, extend the lease (as subscription.run does), or raise ack_timeout_ms",
                 *(self._name, item.consumer, escape_controls(item.stream_id), item.version, timeout_ms),
             )
 
@@ -227,7 +227,7 @@ class Dispatcher:
                 if active is not None:
                     _log.info(
                         "subscription %r: consumer %r waits until the active consumer %r leaves, disconnects, or is "
-                        "inactive for consumer_timeout_ms, %d ms",
+                        "inactive for consumer_timeout_ms (%d ms)",
                         *(self._name, consumer, active, delivery.options.consumer_timeout_ms),
                     )
                 break
@@ -294,7 +294,7 @@ class Dispatcher:
 
     def _advance(self, delivery: Delivery) -> None:
         if delivery.unreplicated:
-            # New events may have been parked, because an earlier event of their stream is parked.
+            # Leasing may have parked events that follow a parked event of the same stream. Replicate that change.
             self._replicate()
         if delivery.reached - delivery.checkpoint >= ADVANCE:
             self._replicate_soon()
@@ -313,8 +313,7 @@ class Dispatcher:
             found, through = await self._context.read_applied(
                 self._context.queries.events_at, positions, max(AHEAD_BYTES, 1024 * len(positions))
             )
-            # The read was cut short. Drop the rows already in memory, so that they do not overtake earlier, unread
-            # rows.
+            # The database read stopped early. Drop the rows found in memory, or they would overtake the unread rows.
             if through is not None:
                 rows.clear()
                 missing = [item for item in missing if item.position <= through]
@@ -337,7 +336,8 @@ class Dispatcher:
             found = await self._context.read_applied(
                 self._context.queries.replaying, self._name, after, REPLAY_ROWS
             )
-        except BaseException:  # Even after a cancellation, the next call must still load these events.
+        # Request the replay again after any error or cancellation, so that the next call loads the events.
+        except BaseException:
             delivery.replays_wanted = True
             raise
         delivery.offer_parked(found)

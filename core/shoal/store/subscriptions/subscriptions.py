@@ -81,9 +81,9 @@ COUNTING_STEPS = 200
 COUNTING_SECONDS = 3
 """How long `count_lags` may delay the collection of metrics."""
 IDLE_DISPATCHERS = 16
-"""The slack for idle dispatchers.
+"""The number of extra dispatchers allowed before idle dispatchers are dropped.
 
-Idle dispatchers are dropped when the total reaches twice the number that the previous cleanup left, plus this slack.
+A cleanup runs when there are `2 * n + IDLE_DISPATCHERS` dispatchers, where `n` is the number left by the last cleanup.
 """
 _FIXED_FIELDS = ("type", "selector", "start_from")
 
@@ -159,7 +159,9 @@ class LocalSubscriptions(Subscriptions):
         context = self._context
         check_subscription_name(name, context.limits)
         if "type" not in fields:
-            raise InvalidRequest("type is missing: specify what the subscription selects by", pointer="/type")
+            raise InvalidRequest(
+                "type is missing: specify how the subscription selects events", pointer="/type"
+            )
         definition = make_definition(
             fields["type"], fields.get("selector"), fields.get("start_from"), context.limits
         )
@@ -170,7 +172,7 @@ class LocalSubscriptions(Subscriptions):
         subscriptions = context.memory.subscriptions
         if name not in subscriptions and len(subscriptions) >= context.limits.subscriptions:
             raise InvalidRequest(
-                f"the store has {len(subscriptions)} subscriptions, {context.limits.subscriptions} are allowed; "
+                f"the store has {len(subscriptions)} subscriptions, and the limit is {context.limits.subscriptions}; "
                 "delete some first",
                 pointer="/name",
             )
@@ -191,8 +193,8 @@ class LocalSubscriptions(Subscriptions):
     def _as_stored(self, name: str, definition: Definition) -> Definition:
         """Return the definition in the form in which it is stored.
 
-        At feature level 1, the numbers in the selector are rounded. They are also rounded to match an existing
-        subscription that was created at that level.
+        Feature level 1 stores the selector's numbers rounded. At later feature levels they are rounded only to match an
+        existing subscription that was created at feature level 1.
         """
         rounded = round_numbers(definition)
         known = self._context.memory.subscriptions.get(name)
@@ -242,7 +244,7 @@ class LocalSubscriptions(Subscriptions):
     async def reset(self, name: str, to: Beginning | int, check: Check | None = None) -> Subscription:
         if to not in ("beginning", "end"):
             if type(to) is not int:
-                raise InvalidRequest("to is beginning, end or a position", pointer="/to")
+                raise InvalidRequest("`to` must be beginning, end or a position", pointer="/to")
             check_range("to", to, 0, MAX_VERSION)
         created_us = (await self._require_current(name, check)).created_us
         result = await self._submit(ResetSubscription(self._context.name, name, to, created_us))
@@ -251,7 +253,7 @@ class LocalSubscriptions(Subscriptions):
     def _check_key(self, key: tuple[str, ...]) -> None:
         if len(key) not in {1, 2} or not all(isinstance(part, str) for part in key):
             raise InvalidRequest(
-                "name a subscription by its name, or by its type and its name", pointer="name"
+                "identify a subscription by its name, or by its type and name", pointer="name"
             )
 
     def _find(self, key: tuple[str, ...]) -> SubscriptionState:
@@ -381,8 +383,7 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # Loop until the last pass needs no lookups, so that no other task runs between finding the items and
-            # settling them.
+            # A position lookup lets other tasks run, which may change the items. Repeat until a pass needs no lookup.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             items = dispatcher.delivery.find(wanted)
@@ -394,7 +395,9 @@ class LocalSubscriptions(Subscriptions):
         for stream_id, version in wanted - items.keys():
             # An event outside the delivery window is accepted only if it is already settled.
             if not dispatcher.delivery.is_settled(positions[stream_id, version]):
-                raise LeaseExpired(f"event {version} of {stream_id!r} is not delivered; nothing was settled")
+                raise LeaseExpired(
+                    f"event {version} of {stream_id!r} is not currently delivered to any consumer; nothing was settled"
+                )
         return await dispatcher.ack_items(list(items.values()))
 
     async def _position_of(self, stream_id: str, version: int) -> int:
@@ -419,7 +422,7 @@ class LocalSubscriptions(Subscriptions):
     ) -> int:
         _check_count(leases, "leases")
         if action not in ("retry", "park", "skip"):
-            raise InvalidRequest("action is retry, park or skip", pointer="action")
+            raise InvalidRequest("action must be retry, park or skip", pointer="action")
         if delay_ms is not None:
             check_range("delay_ms", delay_ms, 0, MAX_DELAY_MS)
         if reason:
@@ -480,8 +483,8 @@ class LocalSubscriptions(Subscriptions):
         blocked: dict[str, int] = {}
         deletes = -1
         while state.options.ordered and deletes != self._context.memory.deletes:
-            # Query again if a stream was deleted meanwhile. Its parked events are gone, so nothing would ever unblock
-            # it.
+            # Query again if a stream was deleted during the query. Otherwise that stream could stay blocked forever by
+            # parked events that no longer exist.
             deletes = self._context.memory.deletes
             blocked = await self._context.read_applied(self._context.queries.parked_streams, name)
             state = self._require_same(name, state.created_us)
@@ -574,7 +577,7 @@ class LocalSubscriptions(Subscriptions):
         if first is not None:
             raise InvalidRequest(
                 f"the subscription is ordered, and the event at position {first} of the same stream is parked too: "
-                "replay or skip that one first",
+                "replay or skip that event first",
                 pointer="position",
             )
 
@@ -683,20 +686,21 @@ class LocalSubscriptions(Subscriptions):
             *(dispatcher.close() for dispatcher in dispatchers), return_exceptions=True
         ):
             if isinstance(outcome, BaseException) and not isinstance(outcome, ShoalError):
-                # A ShoalError is ignored, because it only means that some unstored acks will lead to redelivery.
+                # A ShoalError is ignored: it only means that some acks were not stored, so their events are
+                # redelivered.
                 raise outcome
         self._dispatchers.clear()
 
 
 def _not_leading(context: StoreContext) -> NoLeader:
     leader = context.leadership.leader
-    where = "nobody does now" if leader is None else f"{leader} does"
-    return NoLeader(f"only the leader delivers, and {where}", leader=leader)
+    where = "there is no leader now" if leader is None else f"the leader is {leader}"
+    return NoLeader(f"only the leader delivers events, and {where}", leader=leader)
 
 
 def _check_count(values: Any, pointer: str) -> None:
     if not isinstance(values, (list, tuple)) or not 1 <= len(values) <= MAX_LEASES:
-        raise InvalidRequest(f"{pointer} is a list of 1 to {MAX_LEASES}", pointer=pointer)
+        raise InvalidRequest(f"{pointer} must be a list of 1 to {MAX_LEASES} items", pointer=pointer)
 
 
 def _span(position: int | None) -> tuple[int, int]:
