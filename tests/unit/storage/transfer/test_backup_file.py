@@ -97,9 +97,13 @@ class TestChain:
             require_chain(files[1:])
 
     def test_the_error_names_the_correct_order(self, files, tmp_path):
-        with pytest.raises(InvalidRequest, match=f"{tmp_path}/2 continues {tmp_path}/1: pass it directly after"):
+        with pytest.raises(
+            InvalidRequest, match=f"{tmp_path}/2 continues {tmp_path}/1: pass it directly after"
+        ):
             require_chain([files[0], files[2], files[1]])
-        with pytest.raises(InvalidRequest, match=f"{tmp_path}/1 continues {tmp_path}/0: pass it directly after"):
+        with pytest.raises(
+            InvalidRequest, match=f"{tmp_path}/1 continues {tmp_path}/0: pass it directly after"
+        ):
             require_chain([files[1], files[0]])
 
     def test_a_second_full_backup_is_refused(self, files, tmp_path):
