@@ -125,10 +125,10 @@ class WrongExpectedVersion(ShoalError):
 
 
 class ConditionFailed(ShoalError):
-    """An event after the condition's position matches the condition, so nothing was stored.
+    """The append's condition failed, so nothing was stored.
 
-    `position` is the position of that event. If `removed` is true, events up to `position` were removed and may have
-    matched.
+    `position` is the position of an event that matches the condition and is newer than the condition allows. If
+    `removed` is true, events up to `position` were removed and may have matched.
     """
 
     code = "condition-failed"
@@ -407,7 +407,7 @@ class StateDiverged(StorageError):
     """This node's state differs from the leader's after the same log entries, so its data must not be used."""
 
     code = "state-diverged"
-    title = "The state differs from the leader's"
+    title = "The node's data differs from the leader's"
 
 
 class TransferRefused(StorageError):

@@ -103,7 +103,7 @@ class Gateway:
                     _EXPECTED_VERSIONS.get(expected, expected) if isinstance(expected, str) else expected
                 )
             case _:
-                raise InvalidRequest("give events, or an expected version and events", pointer="events")
+                raise InvalidRequest("pass either (events) or (expected_version, events)", pointer="events")
         return await self.store(store_id).streams.append(stream_id, expected, events)
 
     async def get_events(

@@ -53,7 +53,7 @@ def require_only_member(own_id: str, configuration: Configuration, data_dir: Pat
     if members != [own_id]:
         raise ConfigError(
             "mode",
-            f"{data_dir} holds the data of {own_id} of a cluster ({', '.join(members)}): start it with --mode cluster "
+            f"{data_dir} belongs to member {own_id} of a cluster ({', '.join(members)}): start it with --mode cluster "
             "and its --tls-dir",
         )
 
@@ -152,7 +152,7 @@ class LogReader:
         self._idle_ticks = 0
         try:
             return self._read(index)
-        except FileNotFoundError:  # the segment was dropped after the log had listed it
+        except FileNotFoundError:  # the segment was deleted after the log had listed it
             self._records = self._peeked = None
             return []
 
@@ -169,7 +169,7 @@ class LogReader:
             self._peeked = None
             found.append(_entry(record))
         if record is None:
-            self._records = None  # at the end: later entries need a new iterator
+            self._records = None  # the iterator is exhausted, so later entries need a new one
         if not found or found[0].index != index:
             self._records = self._peeked = None  # the entry at `index` is no longer in the journal
             return []

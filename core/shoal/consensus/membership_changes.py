@@ -33,7 +33,7 @@ class MembershipChanges:
     def require_leader(self) -> None:
         """Raise NoLeader unless this node is the leader."""
         if not self._driver.serves:
-            raise NoLeader("only the leader does this, and this node does not lead now: try again")
+            raise NoLeader("only the leader can do this, and this node is not the leader: try again")
 
     async def make(self, change: Change) -> None:
         """Apply `change` to the current configuration, and wait until the result is committed.

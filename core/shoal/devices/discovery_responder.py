@@ -57,7 +57,7 @@ class Responder:
             while True:
                 self._woken.clear()
                 pause_s: float | None = POLL_S
-                # Unavailable is normal until the cluster has a leader. Keep the devices that were loaded earlier.
+                # Unavailable is normal while the cluster has no leader. The devices loaded earlier then stay in use.
                 with suppress(Unavailable):
                     await self._follow_registry()
                     if self._config.mode != "cluster":
@@ -106,7 +106,8 @@ class Responder:
         opened = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         self._sockets.append(opened)
         opened.setblocking(False)  # noqa: FBT003 - the argument is positional-only
-        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # for several nodes on one machine
+        # Lets several nodes on one machine share the port.
+        opened.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         opened.bind((address, self._config.discovery.device_port))
         asyncio.get_running_loop().add_reader(opened, self._respond, opened)
 

@@ -106,7 +106,9 @@ class Drafter:
         stream = sent.stream or self._own
         checks.check_writable_stream_id(stream, self._limits)
         if not any(allows(stream) for allows in self._allowed):
-            raise InvalidRequest(f"the device may not write to {stream!r}: register it with this stream")
+            raise InvalidRequest(
+                f"the device may not write to {stream!r}: add the stream to its registration"
+            )
         if stream in self._tombstoned:
             raise InvalidRequest(f"stream {stream!r} was deleted permanently")
         checks.check_event_type(sent.type, self._limits)
@@ -130,8 +132,8 @@ def writes_of(
 ) -> list[TimedWrite]:
     """Group the drafts into writes, keeping the order of the device's log.
 
-    An event's id is normally derived from its record. `taken_in` lists the streams in which those ids are already in
-    use. Events for these streams get new ids, and the derived id is saved in their metadata.
+    An event's id is normally derived from its record. In the streams listed in `taken_in`, the derived ids are already
+    in use, so each event gets a new id and keeps the derived id in its metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:

@@ -97,7 +97,11 @@ class Fleet:
         if device is not None:
             if key is not None:
                 return device, key
-            why = "the node has no key for it" if device.keys is None else "wrong MAC, so the keys differ"
+            why = (
+                "the node has no key for the device"
+                if device.keys is None
+                else "wrong MAC, so the keys differ"
+            )
             self._contacts[name].error = f"a request from {address} was refused: {why}"
         raise Unauthorized("the device is not registered with this key (`shoal mp provision` registers one)")
 

@@ -27,9 +27,9 @@ async def load_marks(store: LocalStore, device: str) -> Revision[Marks]:
 def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks:
     try:
         return msgspec.json.decode(content or b"[]", type=Marks)
-    except ValueError as error:  # losing the marks is safe: the event ids still prevent duplicates
+    except ValueError as error:  # losing the high-water marks is safe: event ids prevent duplicates
         _log.warning(
-            "the stored progress of device %r is damaged (%r). Its next batch restores it, and may be reported as "
+            "the stored progress of device %r is damaged (%r). The next batch restores the progress, but may report "
             "a gap. Run `shoal verify` to check for other damage",
             device,
             str(error),
@@ -46,10 +46,11 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
     taken_in: set[str] = set()
-    # The loop ends because each failed save names a stream, and that stream cannot fail for the same reason twice.
+    # The loop ends: each failed save is caused by one stream, and no stream fails twice for the same reason.
     while True:
         drafts = await _drafts(store, source, progress)
-        # If event ids are already in use, this log's mark may have been evicted, so look for its records too.
+        # Event ids that are already in use suggest that the high-water mark of the batch's log was evicted. In that
+        # case, also skip the records that are already stored from that log.
         drafts = await _not_stored(store, source, drafts, [mark, *earlier] if taken_in else earlier)
         writes = writes_of(drafts, source, taken_in, lambda: ids.take(1)[0])
         try:

@@ -74,7 +74,8 @@ _decode_keys: Final[Callable[[bytes], Keys | None]] = msgspec.json.Decoder(Keys 
 class Registered(NamedTuple):
     """The decoded registry.
 
-    `damaged` names the devices whose entry is corrupt; they have no key. If `whole` is false, devices may be missing.
+    `damaged` names the devices whose entry is corrupt; they have no key. If `whole` is false, the registry is so
+    damaged that devices may be missing.
     """
 
     devices: Mapping[str, Device]
@@ -136,7 +137,7 @@ class Registry:
             if known is not None and known != Keys(keys.key):
                 if set(known.accepted).isdisjoint(keys.accepted):
                     raise AlreadyExists(
-                        f"device {name!r} has another key: choose another name, or revoke it first"
+                        f"device {name!r} exists with another key: choose another name, or revoke the device"
                     )
                 keys = known  # keep the stored keys: only the node knows how far a rotation has progressed
             devices[name] = Device(wanted.target, wanted.streams, keys)

@@ -66,7 +66,9 @@ def checked_version(target: str, release: SignedRelease) -> int:
     Raises InvalidRequest.
     """
     if (size := sum(map(len, release.files.values()))) > FILES_BYTES:
-        raise BodyTooLarge(f"the files have {size} bytes, {FILES_BYTES} are allowed", pointer="/files")
+        raise BodyTooLarge(
+            f"the files are too large: {size} bytes, but the limit is {FILES_BYTES}", pointer="/files"
+        )
     try:
         manifest = msgspec.json.decode(release.manifest, type=_Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -118,7 +120,7 @@ class Releases:
             before = await self._latest(target)
             if new != before.value and new.version <= (last := before.value.version):
                 raise AlreadyExists(
-                    f"version {last} was released for {target!r}: use a higher one", version=last
+                    f"version {last} was already released for {target!r}: use a higher version", version=last
                 )
             await self._add_target(target)
             if new != before.value:

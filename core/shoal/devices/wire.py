@@ -112,12 +112,12 @@ def decode_batch(rest: bytes) -> Batch:
     """Decode the records of an `events` request, and check their CRCs."""
     first, count, previous_crc = _unpack(_BATCH, rest, "the batch")
     if first < 1 or first + count - 1 > LAST_SEQ:
-        raise InvalidRequest(f"records are numbered from 1 to {LAST_SEQ}")
+        raise InvalidRequest(f"record numbers must be from 1 to {LAST_SEQ}")
     records, offset, chain = [], _BATCH.size, previous_crc
     for seq in range(first, first + count):
         length, crc = _unpack(_RECORD, rest, "the batch", offset)
         if not 1 <= length <= PAYLOAD_BYTES:
-            raise InvalidRequest(f"record {seq} has {length} bytes, 1 to {PAYLOAD_BYTES} are allowed")
+            raise InvalidRequest(f"record {seq} has {length} bytes, but must have 1 to {PAYLOAD_BYTES}")
         offset += _RECORD.size + length
         payload = rest[offset - length : offset]
         chain = crc32(payload, crc32(seq.to_bytes(4, "little"), chain))
@@ -158,7 +158,7 @@ def encode_response(key: bytes, request_mac: bytes, hwm: int, crc: int, time_ms:
 def decode_probe(message: bytes) -> str:
     """Return the device name from a discovery probe. `message` is the probe with the MAC removed."""
     if _unpack(_PROBE, message, "the probe") != (b"EVQ1",):
-        raise InvalidRequest("this is not a probe")
+        raise InvalidRequest("the datagram is not a discovery probe")
     return _text(message[_PROBE.size :], "the name")
 
 

@@ -53,7 +53,7 @@ def encode(beacon: Beacon, secret: bytes) -> bytes:
     body = _encoder.encode(beacon)
     size = len(MAGIC) + _MAC_BYTES + len(body)
     if size > DATAGRAM_BYTES_MAX or not _sane(beacon):
-        raise ValueError(f"beacon of {size} bytes or one of its fields is over its limit")
+        raise ValueError(f"the beacon ({size} bytes) or one of its fields is over its limit")
     return MAGIC + _mac(secret, body) + body
 
 

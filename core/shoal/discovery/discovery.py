@@ -57,7 +57,9 @@ def read_secret(config: DiscoveryConfig) -> bytes:
     except ValueError as error:
         raise ConfigError("discovery.secret_file", f"{config.secret_file}: {error}") from error
     if len(secret) < SECRET_BYTES_MIN:
-        advice = f"{config.secret_file} holds {len(secret)} bytes, write at least {SECRET_BYTES_MIN} into it"
+        advice = (
+            f"{config.secret_file} holds {len(secret)} bytes, but a secret needs at least {SECRET_BYTES_MIN}"
+        )
         raise ConfigError("discovery.secret_file", advice)
     return secret
 
@@ -117,8 +119,8 @@ class Discovery:
         """Return the addresses at which to look for members.
 
         These are the seeds, the announced addresses (except those of other clusters), the DNS results, and the members'
-        last known addresses. Addresses announced under this node's own id are included, so that the TLS handshake can
-        identify the duplicate node, which usually runs from a clone of this node's card.
+        last known addresses. If another node announces this node's id, usually because it runs from a cloned card, its
+        address is included so that the TLS handshake can detect the duplicate.
         """
         discovered = [each for peer in self.peers() if not self._is_foreign(peer) for each in peer.addresses]
         known = [address for peer in self._known.all() for address in peer.addresses]
@@ -174,7 +176,7 @@ class Discovery:
         if not self._is_foreign(peer):
             cluster = peer.cluster_id or "none yet"
             _log.info(
-                "discovered node %s of cluster %s at %s by %s", peer.node_id, cluster, where, peer.method
+                "discovered node %s of cluster %s at %s via %s", peer.node_id, cluster, where, peer.method
             )
         elif peer.cluster_id not in self._foreign and len(self._foreign) < NODES_MAX:
             self._foreign.add(peer.cluster_id)

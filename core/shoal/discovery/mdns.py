@@ -131,7 +131,7 @@ class Mdns:
             if await info.async_request(zeroconf, _QUERY_MS):
                 self._take(name, info)
         except Exception as error:  # noqa: BLE001 - untrusted records may raise any error
-            _log.debug("an mDNS service is ignored: %r", error)
+            _log.debug("ignoring an mDNS service: %r", error)
 
     def _take(self, name: str, info: ServiceInfo) -> None:
         peer = peer_of(info, self._clock.monotonic_ms())

@@ -132,7 +132,7 @@ class Multicast:
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:
-                # The kernel has already dropped the membership if the interface was removed.
+                # Leaving the group fails if the interface was removed, but the kernel has then dropped the membership.
                 with suppress(OSError):
                     joined.setsockopt(socket.IPPROTO_IP, socket.IP_DROP_MEMBERSHIP, self._request(index))
 

@@ -128,7 +128,9 @@ async def enrol_at_first_start(
     if not await asyncio.to_thread((directory / CERTIFICATE_FILE).exists):
         token = await asyncio.to_thread(_read_token_file, token_file)
         if not addresses:
-            raise ConfigError("seeds", "specify the HOST:PORT of a node that enrols this one")
+            raise ConfigError(
+                "seeds", "specify the HOST:PORT of a node that can issue this node's certificate"
+            )
         while not await _try_enrol(addresses, token, directory, node_id):
             with suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), retry_s)
@@ -156,7 +158,7 @@ def _request(directory: Path, node_id: str | None, *, renew: bool) -> _Request:
         if not renew:
             raise ConfigError(
                 "tls_dir",
-                f"{directory} holds a certificate already: renew it (--renew), or specify another directory",
+                f"{directory} already contains a certificate: pass --renew, or specify another directory",
             )
         node_id = node_id or _named(certificate)
     try:
@@ -191,7 +193,7 @@ async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes,
     try:
         tls = writer.get_extra_info("ssl_object")
         if tls.selected_alpn_protocol() != ENROLMENT:
-            raise FrameError("the server uses another protocol")
+            raise FrameError("the server does not speak the enrolment protocol")
         offer: Offer = await receive(reader, Offer)
         _check_offer(offer, text.fingerprint, tls.getpeercert(binary_form=True))
         send(writer, Join(text.secret, request.node_id, request.pem))
@@ -206,7 +208,9 @@ async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes,
 def _check_offer(offer: Offer, pinned: bytes, tls_certificate: bytes) -> None:
     """Raises CertificateError unless the token's authority has signed the TLS key of this connection."""
     if offer.version != ENROLMENT_VERSION:
-        raise CertificateError(f"the server uses enrolment version {offer.version}: update the older side")
+        raise CertificateError(
+            f"the server uses enrolment version {offer.version}: update whichever node is older"
+        )
     root = next(
         (each for each in roots(offer.ca_pem) if hmac.compare_digest(fingerprint(each), pinned)), None
     )

@@ -120,7 +120,7 @@ class JoinTokens:
         except (OSError, msgspec.MsgspecError, ValueError) as error:
             raise self._unusable(str(error)) from error
         if content.format != _FORMAT:
-            raise self._unusable(f"it has format {content.format}, this release reads {_FORMAT}")
+            raise self._unusable(f"it has format {content.format}, but this release reads format {_FORMAT}")
         return content.tokens
 
     def add(
@@ -141,7 +141,8 @@ class JoinTokens:
         with self._changing() as tokens:
             if len(tokens) >= TOKENS_MAX:
                 raise ConfigError(
-                    "token", f"there are {len(tokens)} join tokens: revoke some, or let them expire"
+                    "token",
+                    f"there are too many join tokens ({len(tokens)}): revoke some, or let them expire",
                 )
             tokens.append(made)
         return secret, made
@@ -215,7 +216,7 @@ _UNKNOWN: Final = (
     "make one with `shoal ca join-tokens create`"
 )
 _OTHER_NODE: Final = (
-    "the join token is for node {!r}, not for {!r}: use that node id, or make a token for this one"
+    "the join token is for node {!r}, not for {!r}: change the node id, or create a new token"
 )
 _USED: Final = (
     "join token {} was used by node {!r} with another key: make a new one with `shoal ca join-tokens create`"

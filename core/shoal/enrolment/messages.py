@@ -62,7 +62,8 @@ class Denied(msgspec.Struct, frozen=True, array_like=True, tag="denied"):
 def offered(tls_key_hash: bytes, ca_pem: bytes) -> bytes:
     """Return the statement that the authority signs for an `Offer`.
 
-    It says that the holder of this TLS key may enrol nodes, and that `ca_pem` contains the roots to trust.
+    It states that the owner of the TLS key with the hash `tls_key_hash` may enrol nodes, and that `ca_pem` contains the
+    trusted root certificates.
     """
     return b"enrols" + tls_key_hash + hashlib.sha256(ca_pem).digest()
 

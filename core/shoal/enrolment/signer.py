@@ -111,7 +111,7 @@ class Enroller:
                     self._failed[host] -= 1
                 await writer.drain()
         except (OSError, TimeoutError, FrameError) as error:
-            _log.info("no enrolment for %s: %s", host, str(error) or "it was too slow")
+            _log.info("enrolment of %s failed: %s", host, str(error) or "timed out")
         finally:
             self._in_flight[host] -= 1
             if not self._in_flight[host]:
@@ -135,7 +135,7 @@ class Enroller:
             join = await receive(reader, Join)
             token, certificate = await self._enrol(authorities, join)
         except EnrolmentRefused as error:
-            _log.warning("no enrolment for %s: %s", host, error)
+            _log.warning("enrolment of %s failed: %s", host, error)
             send(writer, Denied(error.reason, str(error)))
             return False
         except ConfigError as error:
@@ -194,7 +194,7 @@ class Enroller:
             try:
                 await asyncio.to_thread(self._tokens.age, AGE_S, self._wall_us())
             except ConfigError as error:
-                _log.warning("join tokens cannot be updated, so they are refused: %s", error)
+                _log.warning("all join tokens are refused because their file cannot be updated: %s", error)
             self._failed.clear()
             await self._sleep(AGE_S)
 

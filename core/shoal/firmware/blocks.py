@@ -63,7 +63,7 @@ def encode_record(value: msgspec.Struct, block: Block) -> bytes:
     text = msgspec.json.encode(value)
     record = _HEADER.pack(_MAGIC, len(text), zlib.crc32(text)) + text
     if len(record) > block.size:
-        raise ValueError(f"it takes {len(record):,} bytes, and the card has room for {block.size:,}")
+        raise ValueError(f"it takes {len(record):,} bytes, but the card has room for only {block.size:,}")
     return record.ljust(block.size, b"\0")
 
 

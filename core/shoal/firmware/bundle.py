@@ -17,9 +17,9 @@ SIGNATURE_BYTES: Final = 65536
 LENGTH_BYTES: Final = 8
 SLOT_CLASSES: Final = ("boot", "rootfs")
 LEVEL_PREFIX: Final = "feature-level-"
-"""Precedes the feature level in the manifest's `build` field.
+"""The prefix of the feature level in the manifest's `build` field.
 
-A `meta` section cannot be used for the level, because RAUC 1.8 leaves those sections out of the signed manifest.
+The level cannot go in a `meta` section, because RAUC 1.8 leaves those sections out of the signed manifest.
 """
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
@@ -105,7 +105,9 @@ def _split_element(der: bytes, tag: int) -> tuple[bytes, bytes]:
         start += length & 0x7F
         length = int.from_bytes(der[2:start])
     if start + length > len(der) or der[0] != tag:
-        raise ValueError("its signature contains no manifest, so it is damaged or not in the format verity")
+        raise ValueError(
+            "its signature contains no manifest, so it is damaged or not in RAUC's verity format"
+        )
     return der[start : start + length], der[start + length :]
 
 

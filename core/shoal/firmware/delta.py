@@ -56,8 +56,8 @@ def delta_target(path: Path) -> tuple[str, int]:
 def apply_delta(delta: Path, boot: Path, root: Path, output: Path) -> None:
     """Rebuild the bundle at `output` from `delta` and the running slot's partitions. Raises ValueError, OSError.
 
-    At most the size that `delta_target` reports is written. `output` is created only if the result has the SHA-256 that
-    `delta_target` reports.
+    `delta_target` reports the expected size and SHA-256. No more than that size is written, and `output` is created
+    only if the SHA-256 matches.
     """
     with delta.open("rb") as source, TemporaryDirectory(dir=output.parent) as temporary:
         header, unfinished = _read_header(source), Path(temporary, "bundle")
@@ -72,7 +72,7 @@ def apply_delta(delta: Path, boot: Path, root: Path, output: Path) -> None:
             bundle.seek(0)
             tree, _ = hash_tree(bundle, header.payload_bytes, header.salt)
             if len(tree) != header.tree_bytes or source.read(1):
-                raise ValueError("it is damaged: its sizes do not agree")
+                raise ValueError("it is damaged: its size does not match its header")
             bundle.write(tree + end)
             bundle.seek(0)
             if hashlib.file_digest(bundle, "sha256").digest() != header.sha256:
@@ -86,7 +86,7 @@ def _read_header(file: BinaryIO) -> Header:
     header = Header(*HEADER.unpack(_read(file, HEADER.size)))
     too_large = header.bundle_bytes > _BUNDLE_BYTES or header.end_bytes > SIGNATURE_BYTES + LENGTH_BYTES
     if too_large or header.payload_bytes == 0:
-        raise ValueError("it is damaged: no bundle has these sizes")
+        raise ValueError("it is damaged: its header contains impossible sizes")
     return header
 
 

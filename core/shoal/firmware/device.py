@@ -35,7 +35,9 @@ class LogQuery(msgspec.Struct, frozen=True):
     """Returns the recent output of a service, which the board keeps in memory."""
 
     cursor: (
-        Annotated[str, Meta(min_length=1, description="Continue after the response that had this cursor.")]
+        Annotated[
+            str, Meta(min_length=1, description="The cursor from a previous response, to continue from.")
+        ]
         | None
     ) = None
 
@@ -46,7 +48,7 @@ class RestartQuery(msgspec.Struct, frozen=True):
     boot_id: (
         Annotated[
             str,
-            Meta(min_length=1, description="Refuse if the board has restarted since it had this boot id."),
+            Meta(min_length=1, description="Restart only if this is still the board's boot id."),
         ]
         | None
     ) = None
@@ -55,7 +57,7 @@ class RestartQuery(msgspec.Struct, frozen=True):
 class RemoveAppQuery(msgspec.Struct, frozen=True):
     """Stops the user's program and removes it. Its events are kept."""
 
-    home: Annotated[bool, Meta(description="Delete the files in its home directory too.")] = False
+    home: Annotated[bool, Meta(description="Also delete the files in the program's home directory.")] = False
 
 
 class LogText(msgspec.Struct, frozen=True):

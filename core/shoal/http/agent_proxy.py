@@ -26,7 +26,7 @@ async def board_problems(socket: Path | None) -> tuple[str, ...]:
         response = await request_agent(socket, "GET", PREFIX, {}, b"", _HEALTH_S)
         return msgspec.json.decode(response.text or "", type=DeviceStatus).system.problems
     except (Unavailable, msgspec.DecodeError):
-        return ("The board's agent does not report its status, so other problems may be missing here.",)
+        return ("The board's agent does not report its status, so this list may be incomplete.",)
 
 
 async def request_agent(

@@ -76,8 +76,8 @@ class _Connector(aiohttp.TCPConnector):
     """Connects only to the member `node_id`. Any other node is refused, even if its certificate is validly signed."""
 
     def __init__(self, leader: Leader, node_id: str) -> None:
-        # http.max_connections already limits connections. With a second limit here, long-polling pulls could use up the
-        # pool and block acknowledgements.
+        # The pool is unlimited, since http.max_connections already limits the clients. Long-polling pulls could exhaust
+        # a limited pool and block acknowledgements.
         super().__init__(limit=0)
         self._leader = leader
         self._node_id = node_id
@@ -97,7 +97,7 @@ class _Connector(aiohttp.TCPConnector):
             if self._leader.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
                 return connection
-            # A pooled connection may predate the leader's current key. In that case, retry with another connection.
+            # A pooled connection may have been opened before the leader changed its key. If so, try another one.
             kept = connection.protocol in self._verified
             connection.close()
             if not kept:
@@ -123,11 +123,11 @@ class LeaderProxy:
         """
         node_id, address = self._leader.where()
         body = await call.body()
-        # Limit the total size of large bodies: each stays in memory until its response, which can take minutes for a
-        # pull.
+        # Limit the total size of large request bodies. Each stays in memory until the leader responds, which can take
+        # minutes for a pull.
         counted = len(body) if len(body) > LARGE_BYTES else 0
         if self._body_bytes + counted > call.context.limits.body_bytes:
-            raise TooBusy("too many large requests are being forwarded to the leader, send this one again")
+            raise TooBusy("too many large requests are being forwarded to the leader: try again")
         self._body_bytes += counted
         try:
             upstream = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
@@ -157,7 +157,7 @@ class LeaderProxy:
         finally:
             copying.cancel()
             moved.cancel()
-            # Retrieve the results, because asyncio logs an exception that is never retrieved.
+            # Await both tasks, or asyncio would log their exceptions as never retrieved.
             await asyncio.gather(copying, moved, return_exceptions=True)
         if call.request.writer.output_size > 0:
             raise ConnectionResetError("the node is not the leader any more")

@@ -50,7 +50,7 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
     ),
     HISTORY: (
-        "The id of the history that the positions belong to. A request with the id of another history is refused.",
+        "The history id that the positions belong to. The request is refused if the store's history id differs.",
         {"type": "string"},
     ),
     "Content-Range": (

@@ -33,8 +33,8 @@ async def read(
 ) -> web.StreamResponse:
     """Send up to `limit` events page by page, followed by `{"end":true,"version":n}`.
 
-    After the first page, a page is read only when the response budget has enough free memory for a page of the maximum
-    size. May raise TooBusy, but only before anything is sent.
+    Before reading each further page, wait until the memory budget for responses has room for a full page. May raise
+    TooBusy, but only before anything is sent.
     """
     budget = call.context.response_budget
     read_page = partial(_read, call, direction, since, until)
@@ -75,7 +75,7 @@ async def _read(
     page = await call.store.streams.read_page(
         call.stream_id, start, min(limit, _PAGE), direction, since=since, until=until, consistency="local"
     )
-    lines = io.BytesIO()  # Joining a list of lines instead would keep two copies of the page in memory.
+    lines = io.BytesIO()  # uses half the memory of joining a list of lines
     for event in page.events:
         lines.write(one_line(_encode(event_json.event(event, JSON))))
         lines.write(b"\n")

@@ -41,7 +41,7 @@ def check_live(direction: str, limit: int | None) -> None:
     if direction != "forward":
         raise InvalidRequest("a live tail only goes forward", pointer="direction")
     if limit is not None:
-        raise InvalidRequest("a live tail has no end, leave out the limit", pointer="limit")
+        raise InvalidRequest("a live tail has no end: leave out the limit", pointer="limit")
 
 
 async def tail_stream(
@@ -57,7 +57,7 @@ async def tail_stream(
 
 async def tail_all(call: Call, selection: EventFilter, after: int) -> web.StreamResponse:
     """Send the events of all streams after the position `after`."""
-    # Check now, while an error can still set the HTTP status.
+    # Validate `after` before the response starts, while an error can still set the HTTP status.
     await call.store.require_reached(after, "after")
     return await _serve(call, _Tail(call, selection, after).send)
 

@@ -89,7 +89,7 @@ class Replay(msgspec.Struct, frozen=True, kw_only=True):
             Meta(
                 ge=1,
                 le=MAX_VERSION,
-                description="The maximum number of events to deliver again. The default is all.",
+                description="The maximum number of events to deliver again. The default is all of them.",
                 extra_json_schema={WITHOUT_DEFAULT: True},
             ),
         ]

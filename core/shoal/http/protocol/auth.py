@@ -67,7 +67,7 @@ class Access:
         """Raises Forbidden if the token is limited to some streams."""
         if self.patterns:
             raise Forbidden(
-                f"{what} needs a token for all streams, this one is for {', '.join(self.patterns)}"
+                f"{what} needs a token for all streams, but this token is limited to {', '.join(self.patterns)}"
             )
 
     def covers(self, pattern: str) -> bool:
@@ -93,7 +93,7 @@ class Access:
         if self.covers(pattern):
             return pattern
         raise Forbidden(
-            f"the token is for the streams {', '.join(self.patterns)}: leave {parameter} out to read all of them, or "
+            f"the token is for the streams {', '.join(self.patterns)}: omit {parameter} to read all of them, or "
             "send one of these patterns or a narrower one"
         )
 
@@ -112,8 +112,8 @@ EVERYTHING: Final = Access()
 class Authenticator:
     """Decides which requests are allowed.
 
-    Until the first token is created, every request is allowed. The exception is a node that other machines can reach,
-    for which `needs_tokens` is set. After the last token is revoked, every request is refused.
+    Until the first token is created, every request is allowed, unless `needs_tokens` is set because other machines can
+    reach the node. After the last token is revoked, every request is refused.
 
     The tokens are reread only when a request arrives and the cache is older than `FRESH_S`, so an idle node does no
     work.
@@ -172,7 +172,7 @@ class Authenticator:
                 "the token is not known here, or was revoked (`shoal tokens create` makes one)"
             )
         if not token.grants(role):
-            raise Forbidden(f"this needs the role {role}, the token has {token.role}")
+            raise Forbidden(f"this needs the role {role}, but the token has {token.role}")
         return Access(token.streams, token)
 
     @property
@@ -217,9 +217,9 @@ class Authenticator:
             await asyncio.sleep(WATCH_S)
 
     async def still_valid(self, access: Access) -> bool:
-        """Whether the access that `authorize_cached` gave is still valid.
+        """Return whether `access`, a result of `authorize_cached`, is still valid.
 
-        A forwarded access is always valid here, because the forwarding node watches for its revocation.
+        Always true for a forwarded request, because the forwarding node checks whether the token is revoked.
         """
         if access.forwarded:
             return True
@@ -235,9 +235,9 @@ class Authenticator:
 def _within(pattern: str, own: str) -> bool:
     """Return True if the pattern `own` is known to match every stream that `pattern` matches.
 
-    The test treats `pattern` as a literal stream id and matches `own` against it, so a `*` in `own` also matches
-    wildcards. However, a `?` in `own` would wrongly match a `*` in `pattern`, which can stand for several characters.
-    If both wildcards are present, the two patterns must therefore be equal.
+    The test matches `own` against `pattern` as if `pattern` were a stream id. That would wrongly let a `?` (one
+    character) in `own` cover a `*` (many characters) in `pattern`. So if `own` contains `?` and `pattern` contains `*`,
+    the two patterns must be equal.
     """
     if "?" in own and "*" in pattern:
         return pattern == own

@@ -55,7 +55,7 @@ class BodyReader:
         Raises TooBusy if too many bodies are waiting.
         """
         if len(raw) > self._budget:
-            raise TooBusy("too many large bodies are being read at once, send this one again")
+            raise TooBusy("too many large bodies are being read at once: try again")
         self._budget -= len(raw)
         try:
             async with self._decoding:
@@ -79,7 +79,7 @@ class BodyReader:
             return body
         if headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(_CONTINUE)
-            request.writer.output_size = 0  # aiohttp must not count this line as part of the response
+            request.writer.output_size = 0  # aiohttp must not count "100 Continue" as the response
         return await self._arriving(request, limit)
 
     async def _arriving(self, request: web.BaseRequest, limit: int) -> bytes:
@@ -93,7 +93,7 @@ class BodyReader:
                     if size > limit:
                         raise _too_large(size, limit)
                     if self._budget < 0:
-                        raise TooBusy("too many large bodies are arriving at once, send this one again")
+                        raise TooBusy("too many large bodies are arriving at once: try again")
                     chunks.append(chunk)
         except TimeoutError as error:
             raise SlowBody(f"the body did not arrive within {self._timeout_s:g} s") from error
@@ -108,7 +108,9 @@ class BodyReader:
 
 
 def _too_large(size: int, limit: int) -> BodyTooLarge:
-    return BodyTooLarge(f"the body has {size} bytes or more, {limit} are allowed", limit=limit)
+    return BodyTooLarge(
+        f"the body is too large: at least {size} bytes, but the limit is {limit}", limit=limit
+    )
 
 
 def sent_metadata(sent: msgspec.Raw) -> bytes | None:

@@ -62,7 +62,7 @@ class Browsers:
             foreign = site is not None and site not in _OWN
         if foreign:
             raise Forbidden(
-                f"a web page of another origin sent this ({(origin or 'unknown')[:200]}), and the node has no "
+                f"the request is from another origin ({(origin or 'unknown')[:200]}), and the node has no "
                 "tokens: add the page's origin to http.allowed_origins to give it full access"
             )
 

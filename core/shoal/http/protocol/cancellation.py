@@ -55,13 +55,13 @@ async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
             await asyncio.wait({task, *ending}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
-            # Retrieve the result, because asyncio logs an exception that is never retrieved.
+            # Await the task, or asyncio would log its exception as never retrieved.
             await asyncio.gather(task, return_exceptions=True)
     # The task may have finished before the cancellation, and then its result must not be lost.
     if not task.cancelled():
         return task.result()
     if call.gone:
-        raise ConnectionResetError("the client disconnected before its response")
+        raise ConnectionResetError("the client disconnected before the response was sent")
     if call.context.closing.is_set():
         return otherwise
     raise Unauthorized("the token was revoked during the request")

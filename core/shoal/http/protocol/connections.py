@@ -166,7 +166,7 @@ class Connection(web.RequestHandler):
         self._await_head()
 
     def data_received(self, data: bytes) -> None:
-        if self._request_count != self._responses:  # part of a body, or a pipelined request
+        if self._request_count != self._responses:  # the data is part of a body or a pipelined request
             super().data_received(data)
             return
         if self._head_bytes > _HEAD_BYTES:
@@ -204,7 +204,7 @@ class Connection(web.RequestHandler):
         disconnected.
         """
         if self.transport is None:
-            raise ConnectionResetError("the client disconnected before its response")
+            raise ConnectionResetError("the client disconnected before the response was sent")
         self._reading = asyncio.current_task()
 
     async def writable(self) -> None:
@@ -264,7 +264,7 @@ class Connection(web.RequestHandler):
         if status >= 500:
             _log.error("a request failed", exc_info=exc)
             outcome: errors.Outcome = "not-applied" if request.method in {"GET", "HEAD"} else "unknown"
-            error = errors.InternalError("this is a bug in shoal, see the node's log", outcome=outcome)
+            error = errors.InternalError("this is a bug in shoal; see the node's log", outcome=outcome)
         response = problems.respond(error)
         response.force_close()
         return response

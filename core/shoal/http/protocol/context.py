@@ -337,10 +337,7 @@ class Context:
         self.live_budget = pacing.LiveBudget()
         self.closing = asyncio.Event()
         self.openapi: Callable[[], bytes] = bytes
-        """Generates the OpenAPI document.
-
-        Generation takes half a second on a small board, so it waits for first use.
-        """
+        """Generates the OpenAPI document, on first use only, because that takes half a second on a small board."""
         self.requests: Counter[int] = Counter()
         self.leader_proxy: ForwardsToLeader | None = None
         """Set if the node is in a cluster."""
@@ -437,7 +434,8 @@ class Call:
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.
 
-        Such a timestamp falls in 1970, and is accepted only if the store has events from 1970 that the token may read.
+        Read as microseconds, these timestamps fall in 1970. They are accepted only if the store has events from 1970
+        that the token may read.
         """
         await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 

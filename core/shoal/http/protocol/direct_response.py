@@ -36,7 +36,7 @@ class Reply(web.Response):
             return await super().prepare(request)
         transport = request.transport
         if transport is None or transport.is_closing():
-            raise ConnectionResetError("the client disconnected before its response")
+            raise ConnectionResetError("the client disconnected before the response was sent")
         transport.write(self._encoded())
         self._sent = True
         if request.protocol.writing_paused:

@@ -78,9 +78,9 @@ class LiveWriter:
             raise ConnectionResetError("an event was sent only in part")
 
     async def _hold(self, size: int) -> bool:
-        """Wait briefly for the socket if the budget allows keeping the blocks.
+        """Wait briefly for the socket to become writable, and return whether it did.
 
-        Return whether the socket is writable.
+        Waits only if the memory budget has room for `size` bytes of unsent blocks.
         """
         if self._budget.free > (0 if self._is_reading else self._budget.reserved):
             self._budget.free -= size

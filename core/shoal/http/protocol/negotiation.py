@@ -23,11 +23,13 @@ PLAIN: Final = (JSON, CBOR)
 def body_type(content_type: str | None, offers: tuple[str, ...] = PLAIN) -> str:
     """The media type that a Content-Type header names. Raises UnsupportedMediaType."""
     if content_type is None:
-        raise UnsupportedMediaType(f"the body has no Content-Type, send one of {', '.join(offers)}")
+        raise UnsupportedMediaType(f"the body has no Content-Type: send one of {', '.join(offers)}")
     media, _, parameters = content_type.partition(";")
     media = media.strip().lower()
     if media not in offers:
-        raise UnsupportedMediaType(f"{media!r} is not one of {', '.join(offers)}", pointer="Content-Type")
+        raise UnsupportedMediaType(
+            f"the media type {media!r} is not one of {', '.join(offers)}", pointer="Content-Type"
+        )
     for parameter in filter(None, (part.strip() for part in parameters.split(";"))):
         name, _, value = parameter.partition("=")
         if name.strip().lower() == "charset" and value.strip().strip('"').lower() not in {"utf-8", "utf8"}:
@@ -46,7 +48,7 @@ def response_type(accept: str | None, offers: tuple[str, ...] = PLAIN) -> str:
     ranges = [_media_range(part) for part in accept.split(",") if part.strip()]
     best = max(offers, key=lambda offer: _quality(offer, ranges))
     if _quality(best, ranges) <= 0:
-        raise NotAcceptable(f"the response can be one of {', '.join(offers)}", pointer="Accept")
+        raise NotAcceptable(f"the Accept header must allow one of {', '.join(offers)}", pointer="Accept")
     return best
 
 

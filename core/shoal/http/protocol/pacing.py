@@ -55,7 +55,9 @@ class ByteBudget:
     def take(self, size: int) -> Iterator[None]:
         """Reserve memory for a response that has not begun. Raises TooBusy if too little is free."""
         if not self._fits(size):
-            raise TooBusy("too many large responses are being read at once, retry or use a smaller limit")
+            raise TooBusy(
+                "too many large responses are being read at once: try again, or use a smaller limit"
+            )
         reservation = Reservation(self, size)
         try:
             yield
@@ -64,7 +66,7 @@ class ByteBudget:
 
     @asynccontextmanager
     async def wait(self, size: int) -> AsyncIterator[Reservation]:
-        """Wait until `size` bytes are free, and reserve them for the next part of a response that has begun.
+        """Wait until `size` bytes are free, and reserve them for the next part of a response in progress.
 
         The caller must not hold another reservation, or several responses could deadlock.
         """

@@ -56,8 +56,8 @@ ReuseIds = Annotated[
 SkipKnown = Annotated[
     bool,
     Meta(
-        description="Stores only the events whose ids are new to their stream, instead of refusing an append that is "
-        "partly known. A known id with other content is still refused. Needs feature level 3."
+        description="Stores only the events whose ids are new to their stream, instead of refusing an append that "
+        "repeats some ids. A known id with other content is still refused. Needs feature level 3."
     ),
 ]
 WaitMs = Annotated[
@@ -136,12 +136,12 @@ def parse(struct: type[Q], query: str) -> Q:
         reader = readers.get(name)
         if reader is None:
             known = ", ".join(readers) or "no parameters"
-            raise InvalidRequest(f"{name!r} is not a parameter, this resource takes {known}", pointer=name)
+            raise InvalidRequest(f"{name!r} is not a parameter; this resource takes {known}", pointer=name)
         if name in values:
             raise InvalidRequest(f"the parameter {name!r} is given twice", pointer=name)
         if not equals or not raw_value:
             raise InvalidRequest(
-                f"the parameter {name!r} is empty, give it a value or leave it out", pointer=name
+                f"the parameter {name!r} is empty: give it a value or leave it out", pointer=name
             )
         values[name] = reader(name, unquote(raw_value.replace("+", " "), name))
     try:

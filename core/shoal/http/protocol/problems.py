@@ -80,7 +80,7 @@ class MethodNotAllowed(errors.InvalidRequest):
     """The path does not support the method. `allowed` lists the methods that it supports."""
 
     def __init__(self, allowed: list[str], hint: str = "") -> None:
-        super().__init__(f"this resource takes {', '.join(allowed)}{hint}", allowed=allowed)
+        super().__init__(f"this resource supports only {', '.join(allowed)}{hint}", allowed=allowed)
         self.allowed = allowed
 
 

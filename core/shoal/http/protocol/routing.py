@@ -162,7 +162,7 @@ class Router:
 
 def _not_found(path: str, parameters: Mapping[str, str]) -> NotFound:
     return NotFound(
-        f"nothing is at {path[:200]!r}, see /openapi.json for the available paths{_slash_hint(path, parameters)}"
+        f"nothing is at {path[:200]!r}; see /openapi.json for the available paths{_slash_hint(path, parameters)}"
     )
 
 

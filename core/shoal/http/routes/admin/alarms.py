@@ -26,9 +26,9 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _explain_refusal(call: Call, body: bytes) -> None:
-    """Raise a clear error if the rule uses fields that need a feature level that is not yet confirmed.
+    """Raise a clear error if the rule uses fields whose feature level is not yet confirmed.
 
-    A leader on an older release would only report those fields as unknown.
+    Without this check, the client would only see an older leader's error that the fields are unknown.
     """
     if call.context.node.feature_level.status().confirmed < SEPARATE_ALARMS:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
@@ -57,7 +57,7 @@ async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
 async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
     """Send a test notification to each target of an alarm."""
     if await call.body():
-        raise InvalidRequest("a test takes no body", pointer="")
+        raise InvalidRequest("a test request must not have a body", pointer="")
     alarms = await _alarms(call)
     return call.respond(await alarms.get(call.ids["name"]).test())
 

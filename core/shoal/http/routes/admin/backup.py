@@ -40,8 +40,8 @@ async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
 async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     maker = call.context.backups
     if maker is None:
-        raise Unavailable("this node keeps nothing in files, so there is nothing to back up")
-    # All stores share one Raft log, so a read barrier on one store covers them all.
+        raise Unavailable("this node stores no data on disk, so there is nothing to back up")
+    # All stores share one Raft log, so a read barrier on one store covers every store.
     for store in islice(call.context.node.stores.values(), 1):
         await store.read_barrier(query.consistency)
     response = call.in_parts(negotiation.BINARY, headers={"Cache-Control": "no-store"})

@@ -16,7 +16,8 @@ from shoal.model.machine.feature_levels import LevelStatus
 
 _Name = Annotated[str, Meta(min_length=1, max_length=128)]
 _Address = Annotated[
-    str, Meta(min_length=3, max_length=300, description="HOST:PORT at which the other nodes reach it.")
+    str,
+    Meta(min_length=3, max_length=300, description="HOST:PORT at which the other members reach the node."),
 ]
 
 
@@ -263,7 +264,9 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _change("leave", leave, MemberRequest, "Remove a member from the cluster"),
     _change("transfer-leader", transfer_leader, Transfer, "Make another member the leader"),
     _change("promote", promote, MemberRequest, "Turn a learner into a voter"),
-    _change("accept", accept, MemberRequest, "Accept a member on other hardware", by_leader=False),
+    _change(
+        "accept", accept, MemberRequest, "Accept a member that has moved to other hardware", by_leader=False
+    ),
     _change(
         "recover", recover, Recover, "Continue with one node after a majority was destroyed", by_leader=False
     ),

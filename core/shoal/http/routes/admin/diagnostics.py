@@ -44,7 +44,10 @@ class LinesQuery(msgspec.Struct, frozen=True):
     """Which lines of the log to return."""
 
     after: Annotated[
-        int, Meta(ge=0, le=MAX_VERSION, description="The number of the last line that the client has.")
+        int,
+        Meta(
+            ge=0, le=MAX_VERSION, description="The number of the last log line that the client has received."
+        ),
     ] = 0
 
 
@@ -89,7 +92,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         access,
         NoQuery,
         "read",
-        "Get what the token may do",
+        "Get the token's permissions",
         {200: Response("The token's rights", Rights)},
         of_store=False,
     ),

@@ -151,7 +151,7 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
 async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
     """Check all stored data against its checksums. Reads and appends continue meanwhile."""
     if await call.body():
-        raise InvalidRequest("a verification takes no body", pointer="")
+        raise InvalidRequest("a verify request must not have a body", pointer="")
     found = await call.context.node.verify()
     flaws = [VerificationProblem(problem.where, problem.what) for problem in found.problems]
     return call.respond(
@@ -224,7 +224,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Check all stored data for damage",
-        {200: Response("The result, which may be that data is damaged", Verification)},
+        {200: Response("The result, which says whether any data is damaged", Verification)},
         of_store=False,
         all_streams=True,
     ),

@@ -75,7 +75,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _route("DELETE", "/app", "Stop and remove the program", status=204, query=RemoveAppQuery),
     *_upload_routes("/bundles/{sha256}", "a firmware bundle or a delta"),
     _route(
-        "POST", "/deltas", "Turn an uploaded delta into its bundle", status=204, body=Body(Install, (JSON,))
+        "POST", "/deltas", "Rebuild a bundle from an uploaded delta", status=204, body=Body(Install, (JSON,))
     ),
     _route(
         "POST",
@@ -86,6 +86,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         problems=(NotFound, AlreadyExists),
     ),
     _route("GET", "/install", "Get the state of updates", UpdateStatus),
-    _route("POST", "/confirm", "Keep the version that is on trial", UpdateStatus),
+    _route("POST", "/confirm", "Confirm the firmware version that is on trial", UpdateStatus),
     _route("POST", "/rollback", "Restart with the previous version", status=202, query=RestartQuery),
 )

@@ -28,7 +28,7 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
     """Handle a signed request from a device."""
     name, log = _name(call, "device"), call.ids["log"]
     if not re.fullmatch(wire.LOG_PATTERN, log):
-        raise InvalidRequest("the id of a log is 16 hex digits in lower case", pointer="log")
+        raise InvalidRequest("a log id must be 16 lower-case hex digits", pointer="log")
     signed, contradicted = await _fleet(call).respond(
         name, log, action, await call.body(), call.client_address
     )
@@ -38,7 +38,7 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     """Register a device, or change its target and streams."""
     name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration, call.context.limits)
-    # Check again, because the schema's pattern accepts a trailing line break.
+    # The schema has validated the target's name, but its regex lets a trailing line break through.
     _check_name(wanted.target, "/target")
     fleet = await _current_fleet(call)
     await fleet.registry.register(name, wanted)
@@ -69,7 +69,7 @@ async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:
 async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
     """Begin to change the key of a device."""
     if await call.body():
-        raise InvalidRequest("a rotation takes no body", pointer="")
+        raise InvalidRequest("a key rotation request must not have a body", pointer="")
     fleet = await _current_fleet(call)
     keys = await fleet.registry.begin_rotation(_name(call, "device"))
     return call.respond(KeyRotation(keys.key.hex(), keys.salt.hex()), headers={"Cache-Control": "no-store"})
@@ -155,7 +155,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _device_route(
         "events",
         "Store records of a microcontroller",
-        _MARK | {409: "The signed position of the log, which the records contradict"},
+        _MARK | {409: "The records conflict with the stored log, which ends at the signed position"},
     ),
     _device_route("file", "Get a part of a release", {200: "The signed part"}),
     _route("GET", _DEVICES, listing, NoQuery, "admin", "List microcontrollers", _ALL),

@@ -31,7 +31,7 @@ async def source(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with one file."""
     content = (await asyncio.to_thread(_sources)).get(call.ids["file"])
     if content is None:
-        raise NotFound("there is no such file, see /mip/package.json for those that exist")
+        raise NotFound("there is no such file; /mip/package.json lists the available files")
     return web.Response(body=content, content_type=BINARY)
 
 

@@ -304,7 +304,7 @@ def _refuse_oversized(raw: bytes, shape: Any, limits: Limits) -> None:
             size = sum(len(each) for each in (event.data, event.metadata) if each is not UNSET)
             if size > limits.event_bytes:
                 raise BodyTooLarge(
-                    f"data and metadata have {size} bytes, {limits.event_bytes} are allowed",
+                    f"data and metadata are too large: {size} bytes, but the limit is {limits.event_bytes}",
                     pointer=f"{pointer}/{index}/data",
                 )
 
@@ -346,7 +346,7 @@ def _propose(sent: SentEvent | SentValue, new_id: bytes, limits: Limits) -> Prop
     if isinstance(sent, SentValue) or sent.data_base64 is not None or sent.data_content_type is not None:
         return prepare(_new_event(sent), limits, new_id)
     if sent.data is UNSET:
-        _refuse_data("an event needs data, or data_base64")
+        _refuse_data("an event needs either data or data_base64")
     metadata = None if sent.metadata is UNSET else bodies.sent_metadata(sent.metadata)
     return propose(
         sent.event_type,
@@ -370,10 +370,10 @@ def _new_event(sent: SentEvent | SentValue) -> NewEvent:
         metadata = None if raw is None else Raw(raw)
     if sent.data_base64 is not None:
         if data is not UNSET:
-            _refuse_data("an event has data or data_base64, not both")
+            _refuse_data("an event may have data or data_base64, not both")
         data = _from_base64(sent.data_base64)
     elif data is UNSET:
-        _refuse_data("an event needs data, or data_base64")
+        _refuse_data("an event needs either data or data_base64")
     elif declared is not None and not isinstance(data, bytes) and check_media_type(declared) is None:
         declared = None
     metadata = None if metadata is UNSET else metadata

@@ -109,7 +109,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     """Validate the query and convert it to the store's type. Raises InvalidRequest."""
     if query.type is None and query.stream is None:
-        raise InvalidRequest("say which events to read: add type=..., stream=... or both", pointer="type")
+        raise InvalidRequest("specify which events to read: add type=..., stream=... or both", pointer="type")
     if query.type is not None:
         check_event_type(query.type, limits, "type")
     if query.stream is not None:

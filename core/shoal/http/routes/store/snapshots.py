@@ -139,7 +139,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "List snapshots",
         {
             200: Response(
-                "All snapshots. If they have more than `limits.page_bytes`, 400 lists their `versions` instead",
+                "All snapshots. If they total more than `limits.page_bytes`, a 400 error lists their `versions`",
                 responses.SnapshotList,
             )
         },

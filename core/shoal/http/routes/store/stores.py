@@ -29,7 +29,7 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a store. Also succeeds if it exists."""
     context, name = call.context, call.store_name
     if await call.body():
-        raise InvalidRequest("a store is created without a body", pointer="")
+        raise InvalidRequest("send the request to create a store without a body", pointer="")
     new = name not in context.node.stores
     await context.node.create_store(name)
     return call.respond(_shown(call.store), status=201 if new else 200)

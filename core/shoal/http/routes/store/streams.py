@@ -277,7 +277,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         head,
         ReadQuery,
         "read",
-        "Get the version of a stream from the header `ETag`",
+        "Get the version of a stream in the `ETag` header",
         {200: Response("The stream exists", headers=("ETag",)), 304: _NOT_MODIFIED},
         problems=_MISSING,
         headers=_CONDITIONS,

@@ -101,7 +101,7 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
     count = call.page_limit(sent.count)
 
-    # The access check and the pull run in one coroutine, so that the subscription cannot change between them.
+    # Check access and pull in one coroutine, so that the subscription cannot change after the check.
     async def pulled() -> list[Delivered]:
         return await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer)
 
@@ -116,7 +116,7 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
     leases = [event.lease for event in events]
     try:
         if call.gone:
-            raise ConnectionResetError("the client disconnected before its response")
+            raise ConnectionResetError("the client disconnected before the response was sent")
         response = call.respond_with_data(
             bodies.DeliveredEvents([bodies.delivered(event, call.media) for event in events])
         )
@@ -200,7 +200,7 @@ async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
 async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     """Deliver parked events again."""
     if await call.body():
-        raise InvalidRequest("a replay takes no body", pointer="")
+        raise InvalidRequest("a replay request must not have a body", pointer="")
     replayed = await call.store.subscriptions.replay_parked(
         call.subscription, query.limit, _check_of(call), position=query.position
     )
@@ -210,7 +210,9 @@ async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
 async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
     """Skip parked events without delivering them. Events that are being replayed are not affected."""
     if await call.body():
-        raise InvalidRequest("a skip takes no body; name one event with ?position=", pointer="")
+        raise InvalidRequest(
+            "a skip request must not have a body; to skip one event, pass ?position=", pointer=""
+        )
     skipped = await call.store.subscriptions.skip_parked(
         call.subscription, position=query.position, check=_check_of(call)
     )
@@ -245,8 +247,8 @@ def _check_own(access: Access, kind: str, selector: Any) -> None:
     """Raises Forbidden if the token may not use a subscription with this definition."""
     if not _is_own(access, kind, selector):
         raise Forbidden(
-            f"the token is for the streams {', '.join(access.patterns)}: it may use subscriptions of type stream to "
-            "these, and no others"
+            f"the token is for the streams {', '.join(access.patterns)}: it may use only subscriptions of type "
+            "'stream' that select those streams"
         )
 
 
@@ -426,7 +428,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/attend",
         keep_alive,
         "Keep a consumer alive, so that its exit is detected immediately",
-        Response("The connection lasted for `wait_ms`", Attended),
+        Response("The connection stayed open for `wait_ms`", Attended),
         bodies.SentKeepAlive,
     ),
     _call(
@@ -452,7 +454,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         bodies.Replay,
         "append",
         "Deliver parked events again",
-        Response("The number of events", Replayed),
+        Response("The number of replayed events", Replayed),
     ),
     _route(
         "POST",
@@ -461,7 +463,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         bodies.Skip,
         "append",
         "Skip parked events",
-        Response("The number of events", Skipped),
+        Response("The number of skipped events", Skipped),
         by_leader=True,
     ),
     _route(
@@ -470,7 +472,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         reset,
         NoQuery,
         "append",
-        "Start a subscription again after a position",
+        "Restart a subscription after a given position",
         _STORED,
         bodies.SentReset,
     ),
