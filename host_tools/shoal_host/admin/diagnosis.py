@@ -194,7 +194,7 @@ def _non_members(view: View) -> Iterator[Finding]:
     for peer in view["met"]:
         name = peer["id"]
         if peer["empty"] and name in members:
-            what = f"{name} was wiped and is waiting to be added again"
+            what = f"{name} was wiped and waits to be added again"
             yield Finding("warning", what, f"shoal cluster add {name}")
         elif peer["empty"]:
             yield Finding("info", f"{name} waits to be added", f"shoal cluster add {name}")

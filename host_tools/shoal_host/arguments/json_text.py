@@ -55,5 +55,7 @@ def _remedy(raw: bytes, detail: str) -> str:
             return foreign
     outside = _TEXT.sub('""', text)
     if "truncated" in detail and outside.lstrip().startswith(("[", "{")):
-        return "the value is incomplete: write one value per line or one array, or check for a truncated file"
+        return (
+            "it does not end: write each value on one line or all in one array, or check for a truncated file"
+        )
     return next((remedy for pattern, remedy in _REMEDIES if re.search(pattern, outside)), "")

@@ -92,7 +92,7 @@ def up(
     existing = count_nodes(data_dir)
     if existing not in {0, nodes}:
         raise ConfigError(
-            "--nodes", f"{data_dir} holds a cluster of {existing} nodes: use --nodes {existing}"
+            "--nodes", f"{data_dir} holds a cluster of {existing} nodes, use --nodes {existing}"
         )
     on_output = _log if logs else discard
     if nodes > 1:

@@ -245,7 +245,7 @@ class LineAppends:
         return f"{what} appended before this"
 
     def _unknown(self) -> str:
-        doubt = f"{_lines(self._sending)} may or may not be stored"
+        doubt = f"{_lines(self._sending)} may be stored or not"
         if self._can_be_sent_again:
             return doubt
         return (
