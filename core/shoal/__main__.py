@@ -59,13 +59,13 @@ def parser() -> argparse.ArgumentParser:
     """Build the argument parser, including the command-line options that the configuration keys declare."""
     made = argparse.ArgumentParser(
         prog="shoald",
-        description="An event store for small boards: one node.",
+        description="Run one node of shoal, an event store for small boards.",
         epilog=_EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
     made.add_argument("--version", action="version", version=f"shoald {shoal.__version__}")
-    made.add_argument("--config", metavar="FILE", help="TOML file with any of the keys")
+    made.add_argument("--config", metavar="FILE", help="read the configuration from this TOML file")
     for key in CONFIGURATION:
         if key.option is not None:
             action = "append" if key.path in _REPEATED else "store"

@@ -22,7 +22,7 @@ FORGET_MS: Final = 3_600_000
 SETTLE_MS: Final = 2_000
 """How long an alarm waits for further events before it counts an event's age towards `for_ms`.
 
-An old event may be part of a backlog whose newer events are about to arrive.
+The wait is needed because an old event may be part of a backlog whose newer events are about to arrive.
 """
 OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
 """The pause before the first, second, ... notification about the subjects that exceed `MAX_FIRING`."""
@@ -159,7 +159,7 @@ class Evaluator:
         subject.latest = observation
         if observation.holds:
             subject.since_ms = min(subject.since_ms, observation.at_ms - (observation.held_ms or 0))
-            # Fire at once only if `for_ms` is 0. Otherwise, events that are still unread may interrupt the wait.
+            # With a `for_ms` wait, do not fire yet: events that are still unread may interrupt the wait.
             if not self._for_ms:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
@@ -190,7 +190,7 @@ class Evaluator:
 
         `holds` is true if the subject started firing, and false if it stopped.
         """
-        # Drop a restored wait if its subject stays unobserved for long, as a member that has left does.
+        # Drop a restored wait if its subject is not observed for a long time, such as a removed member.
         self._restored = {
             name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS
         }

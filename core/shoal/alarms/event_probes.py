@@ -33,7 +33,7 @@ REPLAYED_EVENTS: Final = 10_000
 SEARCHED_EVENTS: Final = 1_000
 """How many events a probe searches backward for a stream's latest value.
 
-`REPLAYED_EVENTS` applies instead if the alarm's rule names the stream, or its stored state lists the stream.
+The limit is `REPLAYED_EVENTS` for a stream that is named in the alarm's rule or stored state.
 """
 READ_COST: Final = 10
 """A read costs about as much as decoding this many events."""
@@ -90,8 +90,8 @@ class _EventProbe(Probe[C]):
     ) -> None:
         """Call `take` for each matching event of a stream, backward from version `start` or from the end.
 
-        `take` returns a cutoff time: events that happened earlier are of no interest to it. It returns None to stop the
-        read. Events at or before version `known` are skipped.
+        `take` returns the earliest event time that it still needs, or None to stop the read. Events at or before
+        version `known` are skipped.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0
@@ -356,8 +356,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
         if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # With `for_ms`, keep a backlog in one batch even if it spans several appends, because any of its readings can
-        # interrupt the wait. A reading that arrived without delay marks the end of the backlog.
+        # If the rule has a `for_ms` wait, keep a backlog in one batch even across appends, because any reading in the
+        # backlog can interrupt the wait. The backlog ends with a reading that arrived without delay.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _take_batch(self, batch: list[tuple[Event, Value]]) -> None:
@@ -480,14 +480,14 @@ class ValueProbe(_EventProbe[ValueCondition]):
             return "has not checked all streams yet"
         if self._unreadable:
             stream_id, (_, value) = next(iter(self._unreadable.items()))
-            problem = "is not a single value: name a field inside it"
+            problem = "is not a single value: choose one of its nested fields"
             if isinstance(value, str):
                 shown = short(msgspec.json.encode(value).decode())
-                problem = f"is {shown}, which is not a number: to compare with a text, use equals"
+                problem = f"is {shown}, which is not a number: use equals to compare strings"
             return f"has {'' if self._stream_with_value else 'seen '}no value: {name} in {short(stream_id)} {problem}"
         for stream_id, (first_ms, last_ms) in self._late_ms.items():
             if last_ms - first_ms >= LATE_WARNING_MS:
-                return f"ignores readings in {short(stream_id)} that are dated before its latest: check their clock"
+                return f"ignores readings in {short(stream_id)} dated before the latest reading: check their clock"
         if self._stream_with_value:
             return None
         if self._has_events:

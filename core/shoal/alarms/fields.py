@@ -39,7 +39,7 @@ class FieldCache:
         """Return the value of a watched field, or None if the event lacks that field."""
         values = self._values.get(event.position)
         if values is None:
-            data = decode_payload(event.data_raw, event.content_type)  # `event.data` would cache it all
+            data = decode_payload(event.data_raw, event.content_type)  # `event.data` would cache the payload
             found = ((name, value_at(data, path)) for name, path in self._paths.items())
             values = {name: _small(value) for name, value in found if value is not None}
             self._values[event.position] = values

@@ -136,7 +136,7 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
         case SilentCondition(stream, types):
             _check_selection(stream, types, limits)
             if not rule.for_ms:
-                raise InvalidRequest("say for how long a stream may be silent: for_ms", pointer="/for_ms")
+                raise InvalidRequest("set for_ms to how long a stream may be silent", pointer="/for_ms")
         case ValueCondition() as condition:
             _check_value(condition, limits)
         case LagCondition(subscription):
@@ -158,7 +158,7 @@ def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[st
     """
     meant = [url for url in former_targets if hide_secrets(url) == hidden]
     if len(meant) != count:
-        raise ValueError("it is not known what *** in this target stands for: give the whole URL")
+        raise ValueError("it is not clear which secret *** stands for in this target: give the whole URL")
     return meant
 
 
@@ -179,11 +179,11 @@ def _check_value(condition: ValueCondition, limits: Limits) -> None:
         return
     if not bounds or not all(map(isfinite, bounds)):
         raise InvalidRequest(
-            "give a number as above, as below, or both, or a text as equals", pointer="/condition"
+            "set `above` or `below` to a number, or set `equals` to a string", pointer="/condition"
         )
     if bounds[0] > bounds[-1]:
         raise InvalidRequest(
-            "below is greater than above, so every value would fire: swap them", pointer="/condition/below"
+            "`below` exceeds `above`, so every value would fire: swap them", pointer="/condition/below"
         )
 
 

@@ -35,7 +35,7 @@ FIRST_CHECK_S: Final = 2.0
 UNSTORED_WAIT_MS: Final = 60_000
 """How long a condition must hold before the start of its `for_ms` wait is stored.
 
-A tenth of `for_ms` applies instead if that is shorter. The delay keeps short spikes from causing writes.
+The delay is capped at a tenth of `for_ms`. It keeps short spikes from causing writes.
 """
 
 _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
@@ -95,7 +95,7 @@ class RunningAlarm:
         if self._first_check_ms is None:
             return "has not been evaluated yet"
         if self._probe.evaluator.full:
-            return f"follows {MAX_SUBJECTS:,} streams and ignores further ones: narrow it"
+            return f"follows {MAX_SUBJECTS:,} streams and ignores the rest: narrow the stream pattern"
         return self._probe.warning
 
     async def until_checked(self) -> None:
@@ -134,7 +134,7 @@ class RunningAlarm:
                 raise
             except (ShoalError, OSError) as error:  # one alarm's error must not stop the other alarms
                 if self._error is None:
-                    _log.warning("alarm %r cannot be evaluated, and keeps trying: %s", self.name, error)
+                    _log.warning("alarm %r cannot be evaluated and will be retried: %s", self.name, error)
                 self._error = str(error)
             else:
                 self._error = None

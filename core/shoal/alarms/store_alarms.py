@@ -87,7 +87,7 @@ class StoreAlarms:
             if former is None:
                 if len(self._alarms) >= MAX_ALARMS:
                     raise InvalidRequest(
-                        f"a store has at most {MAX_ALARMS} alarms: remove one", pointer="name"
+                        f"a store can have at most {MAX_ALARMS} alarms: remove one first", pointer="name"
                     )
                 await self._replace(name, AlarmState(rule, self._store.head, [0] * len(rule.notify)))
             elif rule != former.state.rule:

@@ -11,9 +11,9 @@ from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
 PROMPT_US: Final = 1_000
-"""An event whose timestamp precedes its arrival time by less than this counts as having arrived without delay.
+"""An event counts as undelayed if it arrives less than this long after its timestamp.
 
-Appends that share a log entry get the same timestamp, but their arrival times are a microsecond apart.
+The tolerance is needed because appends in one log entry share a timestamp, but arrive a microsecond apart.
 """
 MAX_DELAY_US: Final = 86_400_000_000
 """The longest plausible delay between a reading and its arrival.
@@ -78,8 +78,8 @@ class Timeline:
             self._holding_us = [] if is_latest else [t for t in self._holding_us if t >= reading.time_us]
         elif is_latest or reading.time_us > self.cleared_us:
             insort(self._holding_us, reading.time_us)
-            # Drop every other timestamp to limit memory. As a result, `since_us` may be somewhat too late after an
-            # out-of-order reading that does not meet the condition.
+            # Drop every second timestamp to limit memory. If a late reading then interrupts the condition, `since_us`
+            # may be somewhat later than the true start.
             if len(self._holding_us) > KEPT_TIMES:
                 del self._holding_us[1:-1:2]
         return is_latest

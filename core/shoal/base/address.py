@@ -13,7 +13,7 @@ def split_address(text: str) -> tuple[str, int]:
     host = host[1:-1] if bracketed else host
     known = bracketed or ":" not in host
     if not (colon and host and known and re.fullmatch(r"[0-9]{1,5}", port) and int(port) < 65536):
-        raise ValueError("write HOST:PORT, with a port from 0 to 65535, an IPv6 host in brackets")
+        raise ValueError("write HOST:PORT, with a port from 0 to 65535 and any IPv6 host in brackets")
     return host, int(port)
 
 

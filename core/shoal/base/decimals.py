@@ -58,7 +58,7 @@ def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> in
     except Inexact:
         raise InvalidRequest(
             f"the exact sum of the field {field!r:.80} is too large or has more than {SUM_DIGITS} digits: "
-            "fold fewer events, with at=, or accept a rounded sum, with exact=false",
+            "pass at= to fold fewer events, or exact=false to accept a rounded sum",
             pointer="at",
         ) from None
 

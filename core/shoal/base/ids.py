@@ -25,10 +25,10 @@ _CANONICAL = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}").fullmatch
 
 
 class EventIds:
-    """Makes UUIDv7 (RFC 9562, 5.7): 48 bits of milliseconds, a 12-bit counter, 62 random bits.
+    """Generates UUIDv7 ids (RFC 9562, 5.7): 48 bits of milliseconds, a 12-bit counter, 62 random bits.
 
-    The counter overflows into the milliseconds, and a clock that goes back is ignored, so every id is greater
-    than the previous one. It is not thread-safe: call it only from the event loop's thread.
+    The counter overflows into the milliseconds, and backward clock jumps are ignored, so the ids always increase. This
+    class is not thread-safe: use it only on the event loop's thread.
     """
 
     __slots__ = ("__weakref__", "_entropy", "_next_tick", "_now_ms", "_tails")

@@ -23,7 +23,6 @@ def escape_lines(text: str) -> str:
 
 def escape_json_controls(document: bytes) -> bytes:
     """Return equivalent JSON on one line, with the characters that a terminal would interpret escaped."""
-    # Stored JSON keeps its original formatting. A raw line break can only occur between tokens, so it is safe to
-    # delete.
+    # Stored JSON may contain line breaks. They can only occur between tokens, so deleting them is safe.
     document = document.translate(None, b"\r\n")
     return _UNSAFE_IN_JSON.sub(lambda found: b"\\u%04x" % ord(found[0].decode()), document)

@@ -13,7 +13,7 @@ def urls_of(environ: Mapping[str, str]) -> tuple[str, ...]:
     """Return the URLs in SHOAL_URL. Raises ConfigError if there are none."""
     urls = tuple(environ.get("SHOAL_URL", "").split())
     if not urls:
-        raise ConfigError("urls", "give at least one, such as http://127.0.0.1:4589, or set SHOAL_URL")
+        raise ConfigError("urls", "pass at least one URL, such as http://127.0.0.1:4589, or set SHOAL_URL")
     for url in urls:
         if "," in url:
             raise ConfigError("SHOAL_URL", f"{url!r}: separate several addresses with spaces")

@@ -202,8 +202,7 @@ class HttpExchange:
             import aiohttp
 
             self._session = aiohttp.ClientSession(
-                # No connection limit: tails and idle consumers hold connections indefinitely, and could use them all
-                # up.
+                # No connection limit, because tails and idle consumers could occupy every connection indefinitely.
                 connector=aiohttp.TCPConnector(limit=0, socket_factory=self._make_socket),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=2**18,
@@ -285,11 +284,9 @@ def _refused_certificate(url: str, error: Exception) -> Unreachable:
     """Return the error for a server certificate that failed verification, including advice for the user."""
     why = str(getattr(error, "verify_message", "")) or str(error)
     if getattr(error, "verify_code", 0) in _OTHER_HOST:
-        advice = (
-            "use a name that is in the certificate, or issue it again with this one (shoal ca issue --host)"
-        )
+        advice = "use a host name from the certificate, or reissue it for this host (shoal ca issue --host)"
     else:
-        advice = "give the cluster's CA certificate, the ca.pem next to the keys (--ca-file, SHOAL_CA_FILE or ca_file=)"
+        advice = "pass the cluster's CA certificate (ca.pem) with --ca-file, SHOAL_CA_FILE or ca_file="
     return Unreachable(
         f"the certificate of {url} is not accepted: {why}; {advice}", outcome="not-applied", certificate=why
     )

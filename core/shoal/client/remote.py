@@ -167,7 +167,7 @@ def connect(
     if ca_file is not None:
         if tls is not None:
             raise ConfigError(
-                "ca_file", "give either ca_file or tls, because both set the trusted certificates"
+                "ca_file", "pass only one of ca_file and tls: both set the trusted certificates"
             )
         tls = trusting(Path(ca_file))
     clock = clock or SystemClock()

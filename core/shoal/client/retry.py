@@ -56,7 +56,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
         return int(backoff(failures, self.base_ms, self.max_ms, jitter=1 - random()))
 
     def pause_after(self, error: ShoalError, failures: int, random: Callable[[], float]) -> int:
-        """Return the pause after a round that ended with `error`, which is at least the error's `retry_after_ms`."""
+        """Return the pause after a round that ended with `error`. The pause is at least `retry_after_ms`, if given."""
         if awaits_election(error):
             failures = min(failures, _ELECTION_PAUSES)
         return max(self.pause_ms(failures, random), int(error.facts.get("retry_after_ms", 0)))
@@ -85,7 +85,9 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
     if unknown_before and not _decided(error):
         error.outcome = "unknown"
     if error.outcome == "unknown" and effect is not Effect.LEASED and isinstance(error, Unavailable):
-        return OutcomeUnknown(f"{error.detail}; whether it was applied is not known", last=error.code)
+        return OutcomeUnknown(
+            f"{error.detail}; the request may or may not have been applied", last=error.code
+        )
     return error
 
 

@@ -80,7 +80,7 @@ def as_query(selection: EventFilter) -> Query:
     if selection.query is None:
         return Query(_items(selection))
     if selection.types or selection.tags:
-        raise InvalidRequest("put types and tags into the query's items", pointer="query")
+        raise InvalidRequest("with a query, put the types and tags in the query's items", pointer="query")
     return selection.query
 
 

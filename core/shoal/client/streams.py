@@ -133,7 +133,7 @@ class RemoteStreams(Streams):
         params = {"hard": "true"} if hard else {}
         if expected_version != ANY_VERSION:
             params["expected_version"] = str(whole(expected_version, "expected_version"))
-        # Retrying a soft delete could remove events appended in the meantime. Nothing can follow a hard delete.
+        # A retried soft delete could remove newly appended events. A hard delete forbids appends, so it can be retried.
         effect = Effect.KEYED if hard and expected_version == ANY_VERSION else Effect.ONCE
         await self._transport.call(Request("DELETE", stream_path(stream_id), effect, params))
 
@@ -291,7 +291,7 @@ class RemoteStreams(Streams):
         selection = check_filter(selection, BOUNDLESS)
         if not fits_parameters(selection):
             if direction != "forward":
-                raise InvalidRequest("a query only reads forward over HTTP", pointer="direction")
+                raise InvalidRequest("a query cannot read backward over HTTP", pointer="direction")
             query = as_query(selection)
             return await self.query(
                 query,

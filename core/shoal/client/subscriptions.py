@@ -110,7 +110,7 @@ class RemoteSubscriptions(Subscriptions):
             try:
                 reply = await self._transport.call(request)
             except ShoalError as error:
-                # Give up silently: either the node's release lacks this route, or the next pull raises the same error.
+                # Give up silently: either the node is too old for this route, or the next pull will report the error.
                 if not error.retryable:
                     return
                 await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
@@ -118,7 +118,7 @@ class RemoteSubscriptions(Subscriptions):
             active = wire.decode(reply.body, response_json.Attended).active
             if active is not None and active != logged:
                 _log.warning(
-                    "subscription %r: consumer %r gets nothing while %r is there: one consumer at a time is active",
+                    "subscription %r: consumer %r is on standby while %r is active: only one receives events",
                     *(name, consumer, active),
                 )
                 logged = active
@@ -141,7 +141,8 @@ class RemoteSubscriptions(Subscriptions):
         same = _definition(kind, selector) == _definition(found.type, found.selector)
         if not same or make_options(options, found.options) != found.options:
             raise AlreadyExists(
-                f"subscription {name!r} exists with another definition or other options", subscription=name
+                f"subscription {name!r} already exists with a different definition or options",
+                subscription=name,
             )
         return found
 
@@ -178,7 +179,7 @@ class RemoteSubscriptions(Subscriptions):
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
         except NotFound as error:
-            # If the outcome is unknown, assume that an earlier attempt deleted it and only the response was lost.
+            # An unknown outcome suggests that an earlier attempt deleted the subscription but lost its response.
             if error.outcome != "unknown":
                 raise
 
@@ -221,8 +222,7 @@ class RemoteSubscriptions(Subscriptions):
     async def _pull_alone(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
         """Pull events, and retry once if an earlier attempt of the same pull is still open on the node.
 
-        That happens when the connection of the earlier attempt was lost. The retry waits until that attempt has
-        expired.
+        An attempt stays open if its connection was lost. The retry waits until the open attempt has expired.
         """
         try:
             return await self._pull(name, fields)
@@ -370,7 +370,7 @@ def _key(key: Sequence[str]) -> tuple[str, str | None]:
             return name, None
         case (kind, name):
             return name, kind
-    raise InvalidRequest("give a subscription's name, or its type and its name", pointer="name")
+    raise InvalidRequest("pass either a subscription's name, or its type and name", pointer="name")
 
 
 def _subscription(reply: Reply) -> Subscription:

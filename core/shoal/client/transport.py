@@ -133,7 +133,7 @@ class HttpTransport:
             leader_first=needs_leader,
         )
         if request.wait_ms:
-            reply = await attempts.run()  # long polls need no slot: each consumer has only one
+            reply = await attempts.run()  # long polls skip the limit: a consumer has one at a time
         else:
             async with self._slot():
                 reply = await attempts.run()
@@ -150,7 +150,7 @@ class HttpTransport:
                 await self._slots.acquire()
         except TimeoutError as error:
             raise Timeout(
-                f"{CALLS_AT_ONCE} calls were in flight, and none ended within {timeout_ms} ms"
+                f"{CALLS_AT_ONCE} calls are already in flight, and none finished within {timeout_ms} ms"
             ) from error
         try:
             yield
@@ -304,7 +304,7 @@ class _Attempts:
         node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
         timeout_ms = max(1, self._deadline_ms - now_ms)
         if self._effect is Effect.ONCE:
-            # This request cannot be hedged, so split the timeout: a node that hangs must leave time for the others.
+            # This request must not go to two nodes at once, so split the timeout among the nodes in case one hangs.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
         self._tried.add(node)
         self._attempt_count += 1

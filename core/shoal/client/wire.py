@@ -244,7 +244,7 @@ def plain_body(fields: dict[str, Any]) -> Body:
     for name, value in fields.items():
         _, content_type = encode_value(value, BOUNDLESS, f"/{name}")
         if content_type is not None:
-            raise InvalidRequest(f"/{name} must not hold bytes", pointer=f"/{name}")
+            raise InvalidRequest(f"/{name} must not contain bytes", pointer=f"/{name}")
     return _body(fields, cbor=False)
 
 
@@ -276,7 +276,7 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
     if event.tags is not None:
         fields["tags"] = event.tags
     if event.occurred_us is not None:
-        # Send a time near 1970 as text. The node would refuse a small number as a mix-up with seconds or ms.
+        # Send a time near 1970 as text, because the node refuses small numbers as probably being in the wrong unit.
         small = abs(event.occurred_us) < YEAR_US
         fields["occurred_at"] = timestamp(event.occurred_us) if small else event.occurred_us
     return fields

@@ -58,7 +58,7 @@ class Bootstrap:
     """One node's bootstrap state.
 
     `expect` is the size of the new cluster, and `granted` is the promise that this node saved before a restart, if any.
-    That promise is ignored if it was made by another incarnation of this node, that is, with another data directory.
+    `granted` is ignored if the node made that promise with a different data directory (incarnation).
     """
 
     def __init__(self, own: Candidate, expect: int, granted: Promise | None = None) -> None:
@@ -212,7 +212,7 @@ class Bootstrap:
         if [member.node_id for member in members] != sorted(seen) or any(
             _identity(member) != seen[member.node_id] for member in members
         ):
-            return f"{self._own.node_id} knows other nodes: {', '.join(sorted(seen))}"[:300]
+            return f"{self._own.node_id} knows a different set of nodes: {', '.join(sorted(seen))}"[:300]
         if sender_id != members[0].node_id:
             return f"{members[0].node_id} has to start the cluster, not {sender_id}"[:300]
         return ""
@@ -291,7 +291,7 @@ class Bootstrap:
         if gone:
             return (
                 f"this node has promised to join the cluster of {names}, but {', '.join(gone)} was wiped or replaced "
-                "since. Unless one of them has begun the cluster, move all their data directories aside and start again"
+                "since. If no node has started the cluster, move every node's data directory aside and start again"
             )
         if not self._is_initiator(promise):
             return f"this node has promised to join the cluster of {names} and waits for it to begin"

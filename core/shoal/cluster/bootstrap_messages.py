@@ -145,6 +145,6 @@ def _digest(promise: Promise) -> str:
 
 def _unusable(path: Path, detail: str) -> StorageError:
     return StorageError(
-        f"{path} says which cluster this node has promised to join, and cannot be read: {detail}. To use the node "
+        f"{path}, which records the cluster that this node will join, cannot be read: {detail}. To use the node "
         "in a new cluster, move its whole data directory aside, so that it starts as a new node"
     )

@@ -102,12 +102,12 @@ class CatchUp:
             self._receiving = self._loop.create_task(self._receive(source))
 
     async def _receive(self, source: str) -> None:
-        _log.warning("this node is too far behind for the journals: copying the databases from %s", source)
+        _log.warning("this node is too far behind to replay the log: copying the databases from %s", source)
         try:
             copy = await self._receive_copy(source)
         except (TransferRefused, DiskFull, TimeoutError, ConnectionError) as error:
             _log.warning(
-                "copying the databases from %s was interrupted and will be continued: %s", source, error
+                "copying the databases from %s was interrupted and will be resumed: %s", source, error
             )
             await asyncio.sleep(RETRY_S)
         except Exception as error:  # noqa: BLE001 - without a copy this node would stay behind permanently
@@ -165,7 +165,7 @@ class CatchUp:
         if before is not None:
             before.cancel()
         if len(self._sending) >= SENDING_MAX:
-            self._send(node_id, CopyEnded(ask.transfer, "it is copying to other nodes already"))
+            self._send(node_id, CopyEnded(ask.transfer, "the sender is busy copying to other nodes"))
             return
         sending = _Sending(node_id, ask)
         self._sending[node_id] = (sending, self._loop.create_task(self._run(sending)))
@@ -180,7 +180,7 @@ class CatchUp:
             _log.warning(
                 "copying the databases to %s was interrupted: %s",
                 sending.node_id,
-                str(error) or "it does not respond",
+                str(error) or "the node does not respond",
             )
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, str(error)))
         except Exception as error:  # noqa: BLE001 - reported to the receiver, which tries again
@@ -200,7 +200,7 @@ class CatchUp:
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
             await self._send_all(sending, islice(exporter.events(), 1))
-            self._send(sending.node_id, CopyEnded(sending.ask.transfer, "a witness gets no databases"))
+            self._send(sending.node_id, CopyEnded(sending.ask.transfer, "a witness does not store databases"))
             return
         await self._send_all(sending, exporter.events())
         await self._node.hold(exporter.hold)

@@ -48,8 +48,8 @@ TICK_S: Final = 1.0
 INTERFACES_S: Final = 3.0
 """How often this machine's addresses are checked, because DHCP may change them at any time.
 
-The interval is shorter than the five-second timeout for silent connections, so the hello message of the next connection
-already contains the new address.
+An address change breaks connections, which time out after five seconds. This interval is shorter, so the node already
+knows its new address when it reconnects.
 """
 DEFAULT_PEER_LISTEN: Final = "0.0.0.0:4590"
 HAND_OVER_S: Final = 2.0
@@ -180,7 +180,7 @@ class ClusterNode:
         tls_dir = config.tls_dir
         if tls_dir is None:
             raise ConfigError(
-                "tls_dir", "set it to the directory of this node's keys, or create one: shoal ca --help"
+                "tls_dir", "set it to the directory of this node's keys; to create keys, see shoal ca --help"
             )
         identity = await asyncio.to_thread(load_identity, tls_dir)
         for key, given, certified in (
@@ -188,7 +188,7 @@ class ClusterNode:
             ("node_id", config.node_id, identity.node_id),
         ):
             if given not in {None, certified}:
-                raise ConfigError(key, f"is {given!r}, but {tls_dir} holds the certificate of {certified!r}")
+                raise ConfigError(key, f"is {given!r}, but {tls_dir} has a certificate for {certified!r}")
         config = msgspec.structs.replace(config, cluster_id=identity.cluster_id, node_id=identity.node_id)
         node = await Node.open(config, dependencies=dependencies, clock=clock)
         try:
@@ -493,6 +493,6 @@ def _require_own_data(node: Node, identity: TlsIdentity) -> None:
             "data_dir",
             f"{info['data_dir']} holds the data of node {info['node_id']!r} of cluster {info['cluster_id']!r}, and the "
             f"certificate is for {identity.node_id!r} of {identity.cluster_id!r}.\nTo begin a cluster with this data: "
-            f"shoal ca init --cluster-id {info['cluster_id']}, then a certificate for {info['node_id']}.\n"
+            f"shoal ca init --cluster-id {info['cluster_id']}, then issue a certificate for {info['node_id']}.\n"
             "To copy its events into another cluster: shoal cluster add --adopt",
         )

@@ -50,7 +50,7 @@ class DuplicateIdentities:
             return ""
         return (
             f"another node, at {', '.join(addresses)}, has the same identity as {self._description}. "
-            "Its card is a copy, and only one of them may be in a cluster. Give each copy its own identity: stop "
+            "One SD card is a copy of the other, and only one may be in a cluster. To rename the copy, stop "
             "it, and run `shoal ca rename NEW_NAME --to TLS_DIR --data-dir DATA_DIR` on its card"
         )
 
@@ -99,6 +99,6 @@ def hardware_change_message(node_id: str, now: str, before: Sequence[str]) -> st
     was = f", and was at {before[0]}" if before and before[0] != now else ""
     return (
         f"{node_id} runs on other hardware than before: it is at {now}{was}. Until you accept that, it neither votes "
-        f"nor acknowledges events. If its former board will never run again with this data, run "
+        f"nor acknowledges events. If its old board will never run again with this data, run "
         f"`shoal cluster accept {node_id}`"
     )

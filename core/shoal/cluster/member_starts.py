@@ -1,9 +1,8 @@
 """Records each member's latest process, to detect a member that starts from an old copy of its SD card.
 
-Every start from a data directory increments its boot number (`next_boot`). If a member connects with a boot number that
-one of its earlier processes already used, its data is an old copy. Such a member has lost entries that it acknowledged
-and votes that it cast. A quorum may have depended on those, so the member is excluded from consensus until it has been
-demoted to a learner.
+Every start increments a boot number in the data directory (`next_boot`). If a member connects with a boot number that
+it has used before, its data is an old copy. The member has then lost log entries and votes on which a quorum may have
+depended, so it is excluded from consensus until it has been demoted to a learner.
 """
 
 from __future__ import annotations
@@ -80,8 +79,8 @@ class MemberProcesses:
             return None
         return Refusal(
             FORGOTTEN,
-            f"its data is at start {instance.boot}, which does not follow start {known.boot}, the last one seen: an "
-            "old copy of its card was put back, which lacks entries that it has acknowledged since",
+            f"it reports boot {instance.boot}, which does not follow its last known boot, {known.boot}: an "
+            "old copy of its card was restored, so the node has lost entries that it acknowledged",
             known.boot,
         )
 
@@ -129,7 +128,7 @@ def load_record(data_dir: Path) -> StartsRecord:
             raise ValueError("it is too large")
         record = msgspec.json.decode(path.read_bytes(), type=StartsRecord)
         if record.format != _FORMAT:
-            raise ValueError(f"it has format {record.format}, this release reads {_FORMAT}")
+            raise ValueError(f"it has format {record.format}, but this release reads {_FORMAT}")
     except FileNotFoundError:
         return StartsRecord()
     except (OSError, ValueError, RecursionError) as error:

@@ -140,7 +140,7 @@ class Membership:
         ]
         if not named and self._known():
             return Refusal(
-                STRANGER, "it is not a member with the data that it has now: add it with `shoal cluster add`"
+                STRANGER, "it is not a member, or its data was replaced: add it with `shoal cluster add`"
             )
         if named and all(is_retired(configuration, seen.key_hash) for configuration in named):
             return Refusal(
@@ -186,7 +186,7 @@ class Membership:
         if seen.key_hash != self._warned_key:
             self._warned_key = seen.key_hash
             _log.warning(
-                "refused a connection from %s with a replaced key of %s. If it is that node with old files, issue "
+                "refused a connection from %s with a replaced key of %s. If that node has old key files, issue "
                 "another key for it: shoal ca issue %s --new-key",
                 seen.address,
                 seen.hello.node_id,
@@ -197,7 +197,7 @@ class Membership:
         """Forget removed members and long-silent non-members. Any of them that are still running will reconnect."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        if known:  # not during bootstrap, when nodes send their hello only once
+        if known:  # skip during bootstrap, when a running node sends only one hello and looks silent
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}
             gone |= {
@@ -327,7 +327,7 @@ class Membership:
         self._changes.require_leader()
         check_place(node_id, address)
         if node_id == self.own_id:
-            raise AlreadyExists(f"{node_id} is in the cluster already, and leads it", node_id=node_id)
+            raise AlreadyExists(f"{node_id} is in the cluster already, as its leader", node_id=node_id)
         seen = await self._discover(node_id, address)
         hello = seen.hello
         is_here = self.is_member(hello.node_id, hello.incarnation) and self.alive(hello.node_id)
@@ -338,7 +338,7 @@ class Membership:
         check_joining(hello, member, alive=self.alive(hello.node_id), level=self.configuration.feature_level)
         if member is not None:
             _log.warning(
-                "%s has new, empty data: its former member is removed, and it is added as a new one",
+                "%s has new, empty data: removing its old membership and adding it as a new member",
                 member.node_id,
             )
             await self.remove(hello.node_id)
@@ -360,7 +360,7 @@ class Membership:
             if member is None:
                 raise
             raise Unavailable(
-                f"the former member {hello.node_id} was removed, but the new one may not have been added: "
+                f"the former member {hello.node_id} was removed, but the node may not have been added again: "
                 f"{error.detail}. Add it again",
                 outcome="unknown",
             ) from error
@@ -382,7 +382,7 @@ class Membership:
                 raise NotFound(advice, address=address) from None
             who = f"node {node_id!r}" if address is None else f"a node at {address}"
             raise NotFound(
-                f"{who} was not found; nodes that could be added: {candidates}. It must run with mode = cluster and a "
+                f"{who} was not found; nodes that could be added: {candidates}. The node must use mode = cluster and a "
                 "certificate of this cluster. If discovery does not find it, give its peer address",
                 node_id=node_id,
                 address=address,
@@ -432,7 +432,7 @@ class Membership:
         if core.role == "leader":
             raise Unavailable(
                 f"{chosen} did not take over in time, and may still do so. {self.own_id} is still the leader. Check "
-                "who leads before you try again",
+                "which node is the leader before you try again",
                 outcome="unknown",
             )
         with suppress(TimeoutError):
@@ -462,7 +462,9 @@ class Membership:
                 "this node is not a member of a cluster, so it cannot be recovered", pointer="node_id"
             )
         if self._driver.core.stateless:
-            raise InvalidRequest("this node stores no events: recover one that does", pointer="node_id")
+            raise InvalidRequest(
+                "this node stores no events: run the recovery on a node that does", pointer="node_id"
+            )
         if self._driver.leader is not None or self.margin >= 0:
             raise InvalidRequest(
                 "the cluster has a quorum, so no recovery is needed. Remove dead boards with `shoal cluster remove`",
@@ -481,7 +483,7 @@ class Membership:
         if self.is_reported_removed():
             raise InvalidRequest(
                 "other members report that this node was removed, so the cluster still exists. If those members were "
-                "destroyed since, restart this node and recover it then",
+                "destroyed since then, restart this node and run the recovery again",
                 pointer="node_id",
             )
         _log.warning(
@@ -509,13 +511,13 @@ class Membership:
 def check_place(node_id: str | None, address: str | None) -> None:
     """Check that the request identifies a node by id or address. Raises InvalidRequest."""
     if node_id is None and address is None:
-        raise InvalidRequest("name a node, by its node_id or its address", pointer="node_id")
+        raise InvalidRequest("specify a node by its node_id or its address", pointer="node_id")
     if address is not None:
         try:
             split_address(address)
         except ValueError as error:
             raise InvalidRequest(
-                f"a peer address is HOST:PORT, not {address!r}", pointer="address"
+                f"a peer address must be HOST:PORT, not {address!r}", pointer="address"
             ) from error
 
 
@@ -536,7 +538,7 @@ def check_joining(hello: Hello, member: Member | None, *, alive: bool, level: in
         )
     if member is not None and alive:
         raise InvalidRequest(
-            f"another node named {node_id!r} is in the cluster and runs: give the new one another node id",
+            f"another node named {node_id!r} is running in the cluster: give the new node a different id",
             pointer="node_id",
         )
     if not hello.empty:

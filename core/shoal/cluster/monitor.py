@@ -22,8 +22,8 @@ LAG_MS_MAX: Final = 5_000
 """A node that lags by more than this refuses requests until it has caught up."""
 LONG_MS: Final = 60_000
 _RESTORED: Final = (
-    ". If the lag does not shrink, its data is older than what it has acknowledged, for instance an old copy of its "
-    "card: stop it, move its data directory aside, and add it again"
+    ". If the lag does not shrink, the node has lost acknowledged data, as when it runs from an old copy of its "
+    "card: stop the node, move its data directory aside, and add it again"
 )
 _TWO: Final = 2
 
@@ -67,7 +67,8 @@ class ClusterMonitor:
         self._was_member = False
         """Whether this node has been a member at any time since the process started.
 
-        A new node first replays configurations that predate its joining, which must not be mistaken for a removal.
+        A new node first replays old configurations that do not list it. This flag keeps the node from mistaking them
+        for its removal.
         """
         self._logged_removed = False
         self._logged_waiting = ""
@@ -159,7 +160,7 @@ class ClusterMonitor:
             _emit(telemetry.CLUSTER_SPLIT_BRAIN_DETECTED, nodes=nodes)
             _log.error(
                 "split brain possible: %s have data of this cluster but are not members of it. If they run as a second "
-                "cluster, the data of the two diverges. Stop these nodes and move their data directories aside",
+                "cluster, the two clusters will diverge. Stop these nodes and move their data directories aside",
                 nodes,
             )
         self._split = split
@@ -268,13 +269,13 @@ class ClusterMonitor:
             announced = "; ".join(f"{node_id} at {' '.join(where[node_id])}" for node_id in running)
             return counted + (
                 f"These nodes run, but this node cannot connect to the addresses that they announce: {announced}. "
-                "Check firewalls, or start them with an address that can be reached, --advertise-peer HOST:PORT"
+                "Check firewalls, or pass each node a reachable address with --advertise-peer HOST:PORT"
             )
         if conflict := self._conflict():
             return counted + conflict
         return counted + (
-            "Start the missing nodes. If their addresses have changed, restart this node with one of them, "
-            "--seed HOST:PORT. Only if they are permanently lost, run `shoal cluster recover`"
+            "Start the missing nodes. If their addresses have changed, restart this node and pass a new address with "
+            "--seed HOST:PORT. Run `shoal cluster recover` only if the nodes are permanently lost"
         )
 
     def stats(self) -> dict[str, float]:

@@ -91,7 +91,7 @@ class StaleMemberDetector:
         self._accepted: tuple[bytes, ...] = ()
         self._reported_by = ""
         self._later_boot: int | None = None
-        """A newer boot number for this node that a peer has reported. Reset to None once the data loss is saved."""
+        """A newer boot number that a peer has seen from this node, or None once the data loss has been recorded."""
         self._logged_error = ""
         self.instance = ProcessInstance(node.dependencies.entropy(8))
 
@@ -134,8 +134,8 @@ class StaleMemberDetector:
     def objection(self, seen: PeerSeen) -> Refusal | None:
         """Return why a connecting member must be refused for now, or None if it may take part.
 
-        An old copy of the data is not refused in a cluster with two voters. There, both voters acknowledge every
-        committed entry, so the other voter still has all of them.
+        In a cluster with two voters, a member with an old copy of its data is not refused. Both voters acknowledge
+        every committed entry, so the other voter still has all entries.
         """
         if not self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             return None
@@ -231,7 +231,7 @@ class StaleMemberDetector:
         if refusal.reason == MOVED:
             self._wait()
             return
-        if refusal.reason == COPIED:  # this node is a clone, and lacks what the original acknowledged since
+        if refusal.reason == COPIED:  # this node is a clone, and lacks the original's newer entries
             self._copied, self._copied_ms = refusal.detail, self._now_ms()
         if not self.instance.forgot:
             self._reported_by = node_id
@@ -259,7 +259,7 @@ class StaleMemberDetector:
         await self._save(forgot=self.instance.forgot)
         self._update_hardware(waits=False, accepted=True)
         self._update_vote_eligibility()
-        _log.warning("this node is accepted on other hardware than before")
+        _log.warning("this node's move to different hardware was accepted")
         self._transport.resend_hello()
 
     async def accept(self, node_id: str) -> None:
@@ -303,7 +303,7 @@ class StaleMemberDetector:
         data_dir, helper = self._node.config.data_dir, self._node.helper
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
-        self._record_start(boot, (), forgot=True)  # drop the earlier starts: they were the original card's
+        self._record_start(boot, (), forgot=True)  # earlier starts belong to the original SD card
         await self._save(forgot=True)
         self._later_boot = None
         _log.error("%s", self.problem())
@@ -339,7 +339,7 @@ class StaleMemberDetector:
         who = f", as {self._reported_by} reports" if self._reported_by else ""
         return (
             f"this node lacks entries that it had acknowledged{who}: an old copy of its card was put back. It does "
-            "not vote until it has received them from the leader. For that, a majority of the other nodes must run"
+            "not vote until the leader has resent them, which requires a majority of the other nodes to be running"
         )
 
     def _own_hardware_message(self) -> str:
@@ -398,9 +398,7 @@ class StaleMemberDetector:
             pass  # a later tick tries again with the next leader
         except OSError as error:
             if str(error) != self._logged_error:
-                _log.warning(
-                    "the file with the last starts of the members cannot be written, trying again: %s", error
-                )
+                _log.warning("cannot write the file that records member restarts, retrying: %s", error)
             self._logged_error = str(error)
 
     async def close(self) -> None:

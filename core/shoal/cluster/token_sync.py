@@ -168,8 +168,7 @@ class TokenSync:
     async def _submit(self, command: ChangeTokens) -> None:
         submit = partial(self._node.sequencer.submit, command, len(msgspec.msgpack.encode(command)))
         if self._stateless:
-            # Ignore the timeout: a witness applies no entries, so it never sees a result. The leader sends it the
-            # tokens.
+            # A witness applies no entries, so its proposal always times out. The leader sends it the new tokens.
             with suppress(Timeout):
                 await submit(timeout_ms=round(POLL_S * 1_000))
             return

@@ -115,7 +115,7 @@ _GROUP = matching(
     r"2(2[4-9]|3[0-9])(\.(25[0-5]|2[0-4][0-9]|1?[0-9]?[0-9])){3}",
     "an IPv4 multicast address from 224.0.0.0 to 239.255.255.255",
 )
-_SECRET = matching(r".{16,}", "at least 16 characters, such as `openssl rand -hex 16` makes")
+_SECRET = matching(r".{16,}", "at least 16 characters, for example from `openssl rand -hex 16`")
 _MS = whole(1, _DAY_MS)
 _POOL = whole(1, 256)
 _BYTES = whole(64 * 1024, 2**40)
@@ -123,7 +123,7 @@ _COUNT = whole(1, 1_000_000)
 _MODE = choice("single", "cluster")
 _LEVEL = choice("debug", "info", "warning", "error")
 _METHODS = several(choice("multicast", "mdns", "k8s", "static"))
-_HOSTS_DOC = "further host names that a node without tokens accepts, besides those of its own machine"
+_HOSTS_DOC = "host names that a node without tokens accepts in addition to its machine's names"
 _ORIGINS_DOC = "origins of web pages that may call the node (CORS)"
 _TLS_DOC = "certificate for HTTPS in a cluster: http.tls_cert, or the one in tls_dir"
 _METHODS_DOC = "how nodes of a cluster find each other: multicast, mdns, k8s, static, or none"
@@ -144,14 +144,14 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "advertise",
         to_reachable,
-        "address at which clients reach this node, if it is not that of listen (NAT, published ports)",
+        "address at which clients reach this node, if it is not the listen address (NAT, published ports)",
         "--advertise",
         "HOST:PORT",
     ),
     Key(
         "advertise_peer",
         to_reachable,
-        "address at which other nodes reach this node, if it is not that of peer_listen",
+        "address at which other nodes reach this node, if it is not the peer_listen address",
         "--advertise-peer",
         "HOST:PORT",
     ),
@@ -172,11 +172,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "HOST:PORT",
     ),
     Key("timeout_ms", _MS, "how long a request may wait for the store", alias="timeout"),
-    Key("writer_pool_size", _POOL, "writer partitions of a store; a stream always uses the same one"),
+    Key("writer_pool_size", _POOL, "writer partitions per store; a stream stays in the same partition"),
     Key(
         "reader_pool_size",
         _POOL,
-        "concurrent reads per store; a third of them, and at least three, may be slow or large",
+        "concurrent reads per store; slow or large reads may use a third of these (at least three)",
     ),
     Key(
         "telemetry_handlers",
@@ -190,14 +190,14 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "join_token_file",
         to_path,
-        "file with a join token, used to get this node's certificate from a seed and then deleted",
+        "file with a join token for getting this node's certificate from a seed; deleted after use",
         "--join-token-file",
         "FILE",
     ),
     Key(
         "store",
         several(_STORE),
-        "store to open, instead of those in the file; created if missing",
+        "store to open, created if missing; overrides the stores in the configuration file",
         "--store",
         "NAME",
     ),
@@ -208,12 +208,12 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         whole(0, 2**40),
         "disk space kept free so that deletes work when the disk is full",
     ),
-    Key("storage.commit_rows", _COUNT, "rows after which SQLite commits"),
-    Key("storage.commit_bytes", _BYTES, "bytes after which SQLite commits"),
+    Key("storage.commit_rows", _COUNT, "number of written rows after which SQLite commits"),
+    Key("storage.commit_bytes", _BYTES, "number of written bytes after which SQLite commits"),
     Key("storage.commit_interval_ms", _MS, "time after which SQLite commits"),
-    Key("storage.cache_bytes", _BYTES, "page cache of a store's database"),
+    Key("storage.cache_bytes", _BYTES, "size of the page cache of a store's database"),
     Key("storage.wal_limit_bytes", _BYTES, "size at which SQLite's write-ahead log is checkpointed"),
-    Key("storage.writer_queue_limit", _COUNT, "appends that may wait in a writer partition"),
+    Key("storage.writer_queue_limit", _COUNT, "maximum number of appends queued in a writer partition"),
     Key("storage.witness_bytes", _BYTES, "maximum size of a witness's journal; at least two segments"),
     Key(
         "limits.body_bytes",
@@ -238,7 +238,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key("http.header_timeout_ms", _MS, "how long a client may take to send the headers of a request"),
     Key("http.body_timeout_ms", _MS, "how long a client may take to send the body of a request"),
     Key("http.max_connections", whole(1, 65_536), "maximum number of open connections"),
-    Key("http.heartbeat_ms", _MS, "interval of comments that keep an idle event stream (SSE) open"),
+    Key("http.heartbeat_ms", _MS, "interval between keep-alive comments on an idle event stream (SSE)"),
     Key("http.max_stores", whole(1, 1024), "maximum number of stores on a node"),
     Key("http.page", to_boolean, "whether the web page is served at /", metavar="true|false"),
     Key("http.allowed_hosts", several(_HOST), _HOSTS_DOC, metavar="LIST"),
@@ -337,7 +337,7 @@ def _converted(flat: Values, *, from_environ: bool = False) -> Values:
         if key is None:
             raise ConfigError(one_line(name), _unknown(name, _BY_NAME))
         if key.path in values:
-            raise ConfigError(name, f"means the same as {key.path}, keep one of them")
+            raise ConfigError(name, f"means the same as {key.path}: keep one of them")
         values[key.path] = _convert(key.variable if from_environ else name, key.convert, raw)
     return values
 
@@ -357,12 +357,12 @@ def _stores(tables: Any, names: Sequence[str] | None, mode: str) -> tuple[StoreC
     for index, table in enumerate(tables):
         store = _store(f"stores[{index}]", table, mode)
         if store.name in stores:
-            raise ConfigError(f"stores[{index}].name", f"{store.name!r} is given twice, keep one of them")
+            raise ConfigError(f"stores[{index}].name", f"{store.name!r} is given twice: keep one of them")
         stores[store.name] = store
     if names is None:
         return tuple(stores.values()) or (StoreConfig(DEFAULT_STORE),)
     if not names:
-        raise ConfigError("store", "name at least one store")
+        raise ConfigError("store", "specify at least one store")
     return tuple(stores.get(name, StoreConfig(name)) for name in names)
 
 
@@ -373,7 +373,7 @@ def _store(label: str, table: Values, mode: str) -> StoreConfig:
         if name not in _STORE_KEYS:
             raise ConfigError(f"{label}.{one_line(given)}", _unknown(given, _STORE_KEYS))
         if name in values:
-            raise ConfigError(f"{label}.{given}", f"means the same as {name}, keep one of them")
+            raise ConfigError(f"{label}.{given}", f"means the same as {name}: keep one of them")
         values[name] = _convert(f"{label}.{given}", _STORE_KEYS[name], raw)
     if "name" not in values:
         raise ConfigError(f"{label}.name", "give the store a name")
@@ -417,18 +417,20 @@ def _check(config: Config) -> Config:
         missing = "http.tls_cert" if http.tls_cert is None else "http.tls_key"
         raise ConfigError(missing, "set both the certificate and its key")
     if limits.event_bytes > limits.body_bytes:
-        raise ConfigError("limits.event_bytes", f"write at most limits.body_bytes, {limits.body_bytes}")
+        raise ConfigError("limits.event_bytes", f"must be at most limits.body_bytes ({limits.body_bytes})")
     if len(secrets) > 1:
-        raise ConfigError("discovery.secret", "is also given by discovery.secret_file, keep one of them")
+        raise ConfigError("discovery.secret", "is also given by discovery.secret_file: keep one of them")
     if in_cluster and "multicast" in discovery.methods and not secrets:
-        raise ConfigError("discovery.secret", "set it or discovery.secret_file, or discovery.methods to none")
+        raise ConfigError(
+            "discovery.secret", "set it or discovery.secret_file, or set discovery.methods to none"
+        )
     if in_cluster and "k8s" in discovery.methods and discovery.k8s_service is None:
-        raise ConfigError("discovery.k8s_service", "name the headless service of the nodes, or leave k8s out")
+        raise ConfigError("discovery.k8s_service", "set it to the nodes' headless service, or disable k8s")
     if in_cluster and limits.body_bytes > CLUSTER_BODY_BYTES:
-        raise ConfigError("limits.body_bytes", f"write at most {CLUSTER_BODY_BYTES} in a cluster")
+        raise ConfigError("limits.body_bytes", f"must be at most {CLUSTER_BODY_BYTES} in a cluster")
     if len(config.stores) > http.max_stores:
         raise ConfigError(
-            "http.max_stores", f"write at least {len(config.stores)}, the number of configured stores"
+            "http.max_stores", f"must be at least {len(config.stores)}, the number of configured stores"
         )
     return config
 

@@ -79,7 +79,7 @@ def to_text(value: Any) -> str:
     if isinstance(value, str) and any("\ud800" <= char <= "\udfff" for char in value):
         raise ValueError("write it in UTF-8")
     if not isinstance(value, str) or not value.strip() or not value.isprintable() or len(value) > 4096:
-        raise ValueError("write a text that is not empty and has no control characters")
+        raise ValueError("write a string that is not empty and has no control characters")
     return value.strip()
 
 

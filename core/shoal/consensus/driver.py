@@ -204,7 +204,9 @@ class RaftDriver:
         """
         index = await self._reads.add(confirmed=confirmed)
         if index < 0:
-            raise NoLeader("no leader can be reached: try again; consistency=local reads what this node has")
+            raise NoLeader(
+                "no leader can be reached: try again, or pass consistency=local to read this node's copy"
+            )
         return index
 
     def _ask_read(self, read_id: int, confirmed: bool) -> None:  # noqa: FBT001 - a callback
@@ -427,8 +429,8 @@ class RaftDriver:
         self._timer, self._timer_ms = None, NEVER_MS
         now_ms = self._clock.monotonic_ms()
         self._reader.release_if_idle()
-        # Update the election timeout on every timer expiry, because a follower that receives heartbeats never reaches
-        # its deadline.
+        # Update the election timeout even if the deadline has not been reached. Otherwise, a follower that keeps
+        # receiving heartbeats would never update it.
         self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
             self.core.handle_deadline(now_ms)

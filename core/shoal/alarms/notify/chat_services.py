@@ -37,7 +37,7 @@ class Post(NamedTuple):
     url: str
     body: Mapping[str, Any]
     headers: Mapping[str, str] = {}
-    hint: str = "check which body the receiver expects"
+    hint: str = "check which request format the receiver expects"
 
 
 def compose(url: str, notification: Notification) -> Post:
@@ -55,7 +55,7 @@ def compose(url: str, notification: Notification) -> Post:
         return Post(url, fields | {"text": escaped, "mrkdwn": False, "unfurl_links": False})
     if _TELEGRAM_PATH.fullmatch(parts.path):
         fields |= {"text": text, "entities": _inert_words(text), "disable_web_page_preview": True}
-        return Post(url, fields, hint="check ?chat_id=, and that you have written to the bot first")
+        return Post(url, fields, hint="check ?chat_id=, and send the bot a message first")
     if host == "chat.googleapis.com":  # Google Chat refuses unknown fields, and cannot escape <users/all>
         return Post(url, {"text": text.replace("<", "<\N{ZERO WIDTH SPACE}")})
     query = parse_qs(parts.query)

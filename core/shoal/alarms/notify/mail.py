@@ -101,7 +101,7 @@ def send_mail(
             _log_in(smtp, target.server)
             outcome = _transfer(smtp, target, _compose(target, notification).as_bytes(), reached)
             smtp.response_s = QUIT_S
-            # An error here must not cause the mail to be sent again.
+            # The mail is already sent, so an error during QUIT must not cause a retry.
             with suppress(OSError, NotDelivered):
                 smtp.quit()
             return outcome
@@ -147,7 +147,7 @@ def _log_in(smtp: smtplib.SMTP, server: Server) -> None:
 def _starttls_context(server: Server) -> ssl.SSLContext:
     if server.user or not is_loopback(server.host):
         return verifying_context()
-    # Distributions install mail servers with a self-signed certificate, and this connection never leaves the board.
+    # Skip verification: local mail servers usually have a self-signed certificate, and the connection is on loopback.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return context

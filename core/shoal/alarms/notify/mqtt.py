@@ -23,7 +23,7 @@ from shoal.alarms.views import Notification
 
 _UNSUPPORTED_VERSION: Final = 0x84
 _ABOUT_THE_MESSAGE: Final = ("Packet too large", "Payload format invalid")
-_CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and the broker's size limit"
+_CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
 
 
 class ConnectionEnded(NotDelivered):

@@ -86,7 +86,7 @@ class _TargetQueue:
         self.shown = hide_secrets(self.url)
         self.error = NOT_RESTORED if lacks_secrets(self.url) else None
         self.woken = asyncio.Event()
-        # By notice id, for notices that were tried and are still queued.
+        # The last outcome of each notice that was tried and is still queued, by notice id.
         self._outcomes: dict[str, Outcome] = {}
         self._failures = 0
 
@@ -145,7 +145,7 @@ class _TargetQueue:
         return next(unfinished, Outcome("delivered", loss))
 
     async def _deliver(self, notice: Notice, reached: frozenset[str]) -> Outcome:
-        def report_delay() -> None:  # a mail server may take minutes; until then, do not appear healthy
+        def report_delay() -> None:  # show an error during a slow attempt, which can take minutes
             self.error = self.error or "the server is slow to respond, and the attempt continues"
 
         timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)

@@ -15,13 +15,13 @@ from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome
 from shoal.alarms.notify.targets import Mailbox, Topic, Webhook, lacks_secrets, parse_target
 from shoal.alarms.views import Notification
 
-NOT_RESTORED = "a backup does not keep the secrets of a target: set the alarm again with the whole URL"
+NOT_RESTORED = "backups omit a target's secrets: set the alarm again with the full URL"
 
 _OWN_AUTHORITY: Final = "to trust your own authority, start shoald with SSL_CERT_FILE set to its certificate"
 # The keys are OpenSSL verification codes: 9 not yet valid, 10 expired, 62 host name mismatch, 64 IP mismatch.
 _CERTIFICATE_HINTS: Final = {
     **dict.fromkeys((9, 10), "check the board's date"),
-    **dict.fromkeys((62, 64), "use the host name for which it was issued"),
+    **dict.fromkeys((62, 64), "use the host name that is in the certificate"),
 }
 
 

@@ -58,7 +58,7 @@ def parse_target(url: str) -> Target:
     except ValueError:
         raise ValueError(f"the host or port of the target is not valid; {_ESCAPE}") from None
     if parts.scheme not in _PORTS or not _HOST.fullmatch(host := parts.hostname or ""):
-        raise ValueError(f"a target begins with one of {', '.join(_PORTS)}, followed by :// and a host")
+        raise ValueError(f"a target must begin with one of {', '.join(_PORTS)}, followed by :// and a host")
     if parts.scheme.startswith("http"):
         return Webhook(url)
     login = unquote(parts.username or ""), unquote(parts.password or "")
@@ -82,7 +82,7 @@ def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
         raise ValueError("write smtp://HOST:PORT?from=ADDRESS&to=ADDRESS,ADDRESS")
     sender, recipients = query["from"][0], ",".join(query["to"]).split(",")
     if not all(map(_ADDRESS.fullmatch, [sender, *recipients])):
-        raise ValueError("from and to must be plain addresses, such as ada@example.org")
+        raise ValueError("from= and to= must be plain addresses, such as ada@example.org")
     if not (server.user + server.password).isascii():
         raise ValueError("the user and password for a mail server must be ASCII")
     return Mailbox(server, sender, recipients)

@@ -25,7 +25,7 @@ RETRY_AFTER_MOST_S: Final = 3600.0
 _ABOUT_THE_MESSAGE: Final = {400, 409, 413, 422, 451}
 _HINTS: Final = {
     401: "check the login or the key in the URL",
-    403: "check the key in the URL, and that it permits posting",
+    403: "check that the key in the URL is valid and permits posting",
     405: "the URL does not accept POST",
     410: "the webhook or its channel was removed",
     413: "the notification is too large",
@@ -63,7 +63,9 @@ async def post(
     except aiohttp.ServerDisconnectedError:
         raise NotDelivered("the server closed the connection: check the scheme and the port") from None
     except UnicodeEncodeError:
-        raise NotDelivered("the user and password of a webhook must have only Latin-1 characters") from None
+        raise NotDelivered(
+            "the user and password of a webhook must contain only Latin-1 characters"
+        ) from None
     except aiohttp.ClientResponseError:
         raise NotDelivered("the server's response is not valid HTTP: check the scheme and the port") from None
 
