@@ -62,7 +62,7 @@ def diagnose(asked: Sequence[Asked]) -> list[Finding]:
 
 
 def takes_writes(findings: Iterable[Finding]) -> bool:
-    """Return whether the cluster accepts writes and has no split brain, that is, no finding is an error."""
+    """Return True if no finding is an error. The cluster then accepts writes and has no split brain."""
     return all(finding.level != "error" for finding in findings)
 
 
@@ -207,9 +207,9 @@ def _non_members(view: View) -> Iterator[Finding]:
 
 
 def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
-    """Return a table row for each member: id, role, url, alive and lag.
+    """Return a table row for each member in `view`: id, role, url, alive and lag.
 
-    If `view` gives no lag for a member, the lag is computed from that member's own view in `found`.
+    `found` has the views of all queried nodes. If `view` lacks a member's lag, that member's own view is used.
     """
     own = {each["node_id"]: each for each in found}
     rows = []

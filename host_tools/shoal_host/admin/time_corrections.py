@@ -94,7 +94,7 @@ async def at_positions(store: Store, first: int, last: int | None) -> EventRange
 async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
     """Return the range of events whose times are between `since_us` and `until_us`.
 
-    Raises InvalidRequest if there are no such events, or if they are interleaved with events of other times.
+    Raises InvalidRequest if no event matches, or if a non-matching event lies between two matching events.
     """
     streams = store.streams
     begin = await streams.read_all(None, 1, since=since_us, until=until_us)

@@ -21,8 +21,8 @@ def shares_tokens(
 ) -> bool:
     """Return whether the node belongs to a cluster that replicates its access tokens. Raises ConfigError.
 
-    The function may wait a few seconds, because a node that has just discovered its peers has not written its token
-    record yet.
+    The answer is read from a file. If the node has only just discovered its peers, the function waits a few seconds for
+    the node to write that file.
     """
     until_s = now_s() + _STARTUP_S
     while (record := load_record(data_dir)) is None:
@@ -48,10 +48,10 @@ def follow(
     now_s: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
 ) -> bool:
-    """Wait until all nodes know that a token was created (if `made`) or revoked (otherwise).
+    """Wait until all nodes know that a token was created (`made=True`) or revoked (`made=False`).
 
-    Prints the list of outstanding nodes whenever that list changes. Returns False after `patience_s`, or if the local
-    node is not running. Raises ConfigError.
+    Prints the outstanding nodes whenever that list changes. Returns False if `patience_s` seconds pass first, or if the
+    local node is not running. Raises ConfigError.
     """
     what = "has the token" if made else "refuses the token"
     if not in_use(data_dir):

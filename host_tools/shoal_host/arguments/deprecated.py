@@ -10,7 +10,7 @@ import click
 
 
 class _FormerOption(click.Option):
-    """A hidden alias for the option `now`. The value is stored in `now`, and error messages name `now`."""
+    """A hidden alias for a renamed option. `now` is the option's current name, which error messages use."""
 
     def __init__(self, spellings: Sequence[str], *, now: str) -> None:
         super().__init__(spellings, hidden=True, expose_value=False, help=f"Former spelling of {now}.")
@@ -23,7 +23,7 @@ class _FormerOption(click.Option):
 
 
 def former_option(spelling: str, *, now: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Make a command accept `spelling` as an alias for its option `now`."""
+    """Add the old name `spelling` as an alias for an option. `now` is the option's current name."""
     return click.option(spelling, cls=_FormerOption, now=now)
 
 

@@ -90,7 +90,10 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
 
 
 def _placed(local: datetime, zone: tzinfo | None) -> datetime:
-    """Convert a local time to UTC, because Python ignores `fold` when it compares datetimes of the same zone."""
+    """Convert a local time to UTC.
+
+    Within one zone, Python treats both occurrences of a repeated local time as equal. In UTC they differ.
+    """
     return (local if zone is None else local.replace(tzinfo=zone)).astimezone(UTC)
 
 
@@ -106,7 +109,7 @@ class When(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if self._edge != "at" and _NUMBER.fullmatch(value):
-            # A small number may be in the wrong unit or a real time in 1970. Only the node can tell, so it checks.
+            # A small number is either a time in 1970 or in the wrong unit. The node decides which.
             return int(value)
         try:
             return read_time(value, self._edge, datetime.now(UTC))

@@ -21,14 +21,14 @@ from shoal_host.cards.sudo import give_to_caller
 
 
 class MadeCard(msgspec.Struct, frozen=True):
-    """The inventory's record of how a card was provisioned. After the first boot, the card no longer shows how."""
+    """How a card was provisioned. The inventory keeps this record, because a booted card no longer shows it."""
 
     https: bool
     join_token_sha256: str
 
 
 class Inventory(msgspec.Struct, frozen=True):
-    """The content of `cards.json`. `founders` names the boards that bootstrap the cluster when they first start."""
+    """The content of `cards.json`. The founders are the boards that bootstrap the cluster at their first start."""
 
     founders: tuple[str, ...] = ()
     cards: dict[str, MadeCard] = {}
@@ -67,7 +67,10 @@ class ClusterKeys:
             return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
 
     def remember(self, change: Inventory, *, forget_others: bool) -> None:
-        """Save the founders and cards of `change` in the inventory. With `forget_others`, drop all earlier cards."""
+        """Set the inventory's founders to `change.founders`, and add `change.cards`.
+
+        If `forget_others` is true, all other cards are removed from the inventory.
+        """
         with locked(self.directory):
             cards = ({} if forget_others else self.inventory().cards) | change.cards
             write_durably(self._inventory_file, msgspec.json.encode(Inventory(change.founders, cards)))

@@ -27,7 +27,8 @@ def image_pieces(layout: Layout, image: Path) -> Pieces:
             "`shoal image build`, and move events with `shoal backup`",
             USAGE,
         )
-    # Zero the start of each partition, to hide a used card's old file systems in slot B and the data partition.
+    # Zero the start of each partition. Otherwise a used card would keep its old file systems in the data partition and
+    # in slot B (the second copy of the firmware).
     pieces = {partition.offset: bytes(MIB) for partition in layout.partitions.values()}
     pieces |= {block.offset: card.read(block.offset, block.size) for block in layout.blocks.values()}
     if decode_environment(pieces[layout.blocks["environment"].offset]) is None:

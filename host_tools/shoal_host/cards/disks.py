@@ -84,8 +84,8 @@ def _in_use(root: Path, entry: Path) -> str | None:
         for line in os.fsdecode((root / "proc/self/mountinfo").read_bytes()).split("\n")
         if line
     ]
-    # Match mounts by device number or by name, because either can mislead: Btrfs reports its own device number, and the
-    # root file system may be named /dev/root.
+    # Match mounts by both device number and name. The number alone misses Btrfs, which reports a virtual device number.
+    # The name alone misses a root file system that is listed as /dev/root.
     places = [fields[4] for fields in mounts if fields[2] in numbers or fields[-2] in names]
     if _SYSTEM.intersection(places):
         return "holds this computer's operating system: `shoal flash` lists what can be written"

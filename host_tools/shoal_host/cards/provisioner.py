@@ -34,7 +34,7 @@ class BoardRecords(NamedTuple):
     ca_file: Path | None
 
     def pieces(self) -> Pieces:
-        """Encode both records, and map the offset of each record's block on the card to its bytes.
+        """Return the encoded credentials and provisioning records, keyed by their offsets on the card.
 
         The credentials come first, because a card that has a provisioning record is assumed to have its keys too.
         """
@@ -57,8 +57,8 @@ class Provisioner:
     def select(self, node_ids: Sequence[str], count: int) -> list[BoardTable]:
         """Return the settings of the `count` boards to provision.
 
-        The boards are named by `node_ids` if given, and otherwise by the provisioning file. If neither names a board,
-        names are generated from the cluster id.
+        The boards' names come from `node_ids` or, if that is empty, from the provisioning file. If the file lists no
+        boards either, names are generated from the cluster id.
         """
         listed = {board.node_id: board for board in self._file.board}
         names = list(node_ids or listed) or [
@@ -79,7 +79,7 @@ class Provisioner:
     def new_cards(self, boards: Sequence[BoardTable]) -> list[BoardRecords]:
         """Return the records for blank cards.
 
-        The boards bootstrap a new cluster only if they replace every board in the inventory.
+        A new cluster is bootstrapped only if `boards` includes every board in the inventory of earlier cards.
         """
         if {board.node_id for board in boards} >= {*self._founders, *self._made}:
             everybody = self._file.board or boards
@@ -160,7 +160,7 @@ class Provisioner:
         address = join_address(
             (*_hosts(board), board.node_id)[0], int(str(settings["listen"]).rpartition(":")[2])
         )
-        # Without `advertise`, the node would advertise its DHCP address, which no certificate names.
+        # Advertise an address that is in the HTTPS certificate. The default, the DHCP address, is not in it.
         if self._file.https:
             shoald.setdefault("advertise", address)
         with as_config_error(board.node_id):  # validate the record by decoding it as the board will
@@ -176,9 +176,9 @@ class Provisioner:
         return BoardRecords(record, Credentials(files), url, ca_file if self._file.https else None)
 
     def _has_secret(self, board: BoardTable) -> bool:
-        """Return whether the board's card should contain a discovery secret.
+        """Return whether the board's card should contain the secret that signs discovery announcements.
 
-        If the cluster's keys were created elsewhere, a newly generated secret would not match the cluster's secret.
+        No secret is generated for a cluster whose keys were created elsewhere, because it would be the wrong secret.
         """
         return self.keys.secret_file.exists() or not (
             board.join_token_file or (board.tls_dir and self._file.seeds)

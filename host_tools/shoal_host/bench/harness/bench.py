@@ -141,7 +141,7 @@ class Bench:
             self.done_with(directory)
 
     async def run_phases(self, kind: type[T], job: Callable[..., Any], *arguments: Any) -> list[T]:
-        """Run a job `PHASES` times, and return the result of each run."""
+        """Run a job `PHASES` times, and return the results. Each repetition is called a phase."""
         return [await self.run_job(kind, job, *arguments) for _ in range(PHASES)]
 
     async def large(self) -> Large:

@@ -28,7 +28,7 @@ Append = Callable[[], Awaitable[object]]
 
 
 class Load(msgspec.Struct, frozen=True):
-    """The client's results and CPU use. A `client_cpu` of 1.0 means that the client was the bottleneck."""
+    """The load generator's results. `client_cpu` is its CPU use, where 1.0 means that it was the bottleneck."""
 
     requests: int
     rate: float

@@ -10,7 +10,7 @@ import msgspec
 
 
 class Spread(msgspec.Struct, frozen=True):
-    """The median, minimum and maximum of several phases."""
+    """The median, minimum and maximum of a repeated measurement."""
 
     median: float
     low: float

@@ -31,7 +31,7 @@ _BATCH: Final = 100
 
 
 class Acked(msgspec.Struct, frozen=True):
-    """The results of one phase: events settled per second, journal bytes per event, and call latencies."""
+    """The results of one phase: events acked per second, journal bytes per event, and call latencies."""
 
     rate: float
     bytes: float
@@ -41,7 +41,7 @@ class Acked(msgspec.Struct, frozen=True):
 
 
 async def acks(bench: Bench) -> list[Row]:
-    """Measure single acks, acks of many subscriptions, batched acks and lazy acks."""
+    """Measure acks in four modes: one at a time, on 64 subscriptions, in batches, and lazy (persisted later)."""
     found = await bench.run_phases(dict[Mode, Acked], ack_phase, bench.sizes.ack_s, bench.sizes.probe_s / 2)
     return [_row(mode, [phase[mode] for phase in found]) for mode in MODES]
 
@@ -134,6 +134,6 @@ async def _leases(store: LocalStore, name: str) -> list[str]:
 
 
 async def _flush_acks(store: LocalStore, name: str) -> None:
-    """Flush a lazy subscription's pending acks: switch the subscription to durable acks, and send one more ack."""
+    """Persist a subscription's buffered (lazy) acks, by switching it to durable acks and sending one more ack."""
     await store.subscriptions.update(name, ack_durability="durable")
     await store.subscriptions.ack_through(name, 0)

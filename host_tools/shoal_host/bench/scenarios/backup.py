@@ -127,7 +127,10 @@ def _latency_row(name: str, took_s: list[float], alone_s: list[float]) -> Row:
 
 
 async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
-    """Return the p99 latency of appends. `name` selects a "fast" or "slow" concurrent backup, or none ("alone")."""
+    """Return the p99 latency of appends.
+
+    `name` is "fast" or "slow" for the speed of a concurrent backup download, or "alone" for no download.
+    """
     appending = call(load.Load, load.run_load, [port], _CONNECTIONS, seconds, stream)
     if name == "alone":
         return (await appending).p99_s

@@ -35,9 +35,9 @@ _PAUSE_S: Final = 0.3
 class Idle(msgspec.Struct, frozen=True):
     """The results of the benchmark of idle subscriptions.
 
-    `alone` and `with_idle` are the append rates of the two stores, in alternating time slices. `collecting_before` and
-    `collecting` are the fractions of time spent in garbage collection before and after the subscriptions were created.
-    `more_bytes` is the memory that the subscriptions added.
+    - `alone`, `with_idle`: the append rates of a store without idle subscriptions and of a store with them.
+    - `collecting_before`, `collecting`: the share of time in garbage collection, before and after subscribing.
+    - `more_bytes`: the memory that the subscriptions added.
     """
 
     alone: list[float]

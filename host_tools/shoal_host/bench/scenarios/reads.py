@@ -25,9 +25,11 @@ _BLOCK: Final = 1_000
 
 
 class Reads(msgspec.Struct, frozen=True):
-    """The events read per second in each phase.
+    """The events read per second, with one value for each repetition.
 
-    `plain` only reads pages, `touched` also accesses each event's `data`, and `raw` reads from SQLite directly.
+    - `plain`: reading pages of events.
+    - `touched`: reading pages and accessing each event's `data`.
+    - `raw`: reading from SQLite directly.
     """
 
     plain: list[float]

@@ -143,7 +143,7 @@ class FakeTimeLoop(asyncio.SelectorEventLoop):
 
 
 async def slowly(bench: Bench) -> list[Row]:
-    """Measure the bytes written when one event is appended and one poll is made per second, across 10 streams."""
+    """Measure the bytes written at a low rate: one append and one read per second, spread over 10 streams."""
     directory, seconds = bench.fresh("slow"), bench.sizes.slow_s
     device = Device(directory)
     with device.counting(bench.sizes.quiet_s) as counted:

@@ -57,7 +57,7 @@ def discover(
     secret to see them. The SHOAL_DISCOVERY_... variables of shoald apply here too.
 
     With --json it prints one document: {"clusters": [{"cluster_id", "boards": [{"node_id", "addresses", "method"}]}],
-    "addresses"}. The top-level `addresses` lists the addresses at which the node's name is unknown.
+    "addresses"}. The top-level `addresses` lists addresses that were found without a node name.
     """
     from shoal.__main__ import read_config
     from shoal.discovery.discovery import read_secret

@@ -159,7 +159,10 @@ def _disk(health: dict[str, Any]) -> Row:
 
 
 def event_times(health: dict[str, Any]) -> Iterator[Row]:
-    """Warn if a node's clock and its event timestamps disagree. Nodes on shoal's first release never report this."""
+    """Warn if a node reports that its event timestamps disagree with its clock.
+
+    Nodes on shoal's first release never report such a disagreement.
+    """
     match health.get("clock"):
         case {"disagreement": "order-ahead"}:
             seen = "a clock was once ahead, so new events get timestamps in the future, which keeps them in order"

@@ -84,9 +84,9 @@ def lab(
     Meanwhile clients of all nodes append with expected versions, read with each consistency, and consume a
     subscription. Finally all nodes are killed at once and restarted.
 
-    The command then checks that no acknowledged event is lost or stored twice, versions and positions have no
-    gaps, reads are linearizable, and every event was delivered, but never again after its consumer acknowledged
-    it.
+    The command then checks the results. No acknowledged event may be lost or stored twice. Versions and positions
+    must have no gaps, and reads must be linearizable. Every event must be delivered, and must not be delivered
+    again after its consumer acknowledged it.
 
     For each fault the report shows how often it was injected, which traffic it hit, and the longest time
     without an acknowledgement while no other node had a fault. The exit code is 1 if a check fails or a fault

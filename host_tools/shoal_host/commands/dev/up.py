@@ -121,14 +121,15 @@ def up(
     except Died as error:
         if as_json:
             raise
-        note(f"shoal: {error}")  # the usual handler would drop the line breaks in the child's output
+        # Print the error here, because the CLI's error handler would drop the line breaks in the node's output.
+        note(f"shoal: {error}")
         sys.exit(error.exit_code)
     finally:
         forget_unprinted()
 
 
 class _SingleNode:
-    """Runs one node and, optionally, the agent that appends this machine's readings."""
+    """Runs one node and, optionally, an agent that appends this machine's metrics to the node."""
 
     def __init__(
         self,

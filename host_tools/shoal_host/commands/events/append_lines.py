@@ -48,10 +48,10 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
 
 
 class Appender:
-    """Appends events, and handles event ids that belong to a deleted stream.
+    """Appends events, and handles the case that their ids were used in a stream that has been deleted.
 
-    With `reuses_ids`, deleted events are stored again. Only the first deletion that an append encounters is
-    overridden: ids that another deletion removed still raise EventDeleted.
+    Such an append raises EventDeleted. If `reuses_ids` is true, the events are stored again instead. This override
+    covers only the first stream deletion encountered. Ids from any other deletion still raise EventDeleted.
     """
 
     def __init__(self, *, reuses_ids: bool) -> None:
@@ -69,7 +69,7 @@ class Appender:
     ) -> Appended:
         """Call `Streams.append`.
 
-        On EventDeleted, retry if `reuses_ids` allows it, or suggest --reuse-ids if it is off.
+        On EventDeleted, retry if id reuse is enabled. If it is disabled, add a hint about --reuse-ids to the error.
         """
         append = partial(store.streams.append, stream_id, expected_version, events, skip_known=skip_known)
         try:
@@ -84,10 +84,9 @@ class Appender:
 
 
 class LineAppends:
-    """Appends batches to one stream over one connection, and counts the stored events, even after an error.
+    """Appends batches to one stream over one connection. The counts of stored events stay valid after an error.
 
-    `are_timed_rows` means that the events are table rows with a time column. Such events arrive with ids from
-    `with_chained_ids`, but are stored under the ids that `RowIds` assigns.
+    If `are_timed_rows` is true, the events are table rows with a time column. `RowIds` then replaces their event ids.
     """
 
     def __init__(
@@ -157,7 +156,7 @@ class LineAppends:
             await self._append(store, rest)
 
     async def _recognise(self, store: Store, batch: list[Record]) -> None:
-        """Count the leading rows of `batch` that an earlier release has already stored under their chained ids.
+        """Count the leading rows of `batch` that an earlier release stored, under ids from `with_chained_ids`.
 
         Raises WrongExpectedVersion at the first new row. The rows are looked up by appending them with an impossible
         expected version. Such an append stores nothing, but still detects duplicates. Unlike a read, it also detects
@@ -166,7 +165,7 @@ class LineAppends:
         self._sending = [record.line for record in batch]
         timed = [record.misread or record.event for record in batch]
         timeless = [msgspec.structs.replace(event, occurred_at=None) for event in timed]
-        for events in (timed, timeless):  # at feature level 1, rows were stored without their times
+        for events in (timed, timeless):  # the first release stored rows without their times
             with suppress(EventIdReused):
                 result = await self._appender.append(store, self._stream_id, MAX_VERSION, events)
                 self._count(result, len(events))
@@ -186,8 +185,8 @@ class LineAppends:
             middle = len(batch) // 2
             if middle == 0:
                 raise
-            # Some id in the batch is already stored. Bisect the batch, either to skip the stored events when
-            # `skip_known` is unavailable, or to find the id that is stored with different content.
+            # Some id in the batch is already stored. Bisect the batch to isolate that event. If the stored content is
+            # the same, the event is skipped as a duplicate. If it differs, the error is raised.
             await self._append(store, batch[:middle])
             await self._append(store, batch[middle:])
             return

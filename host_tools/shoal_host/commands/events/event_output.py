@@ -35,7 +35,7 @@ def csv_options(command: F) -> F:
 
 
 class EventOutput:
-    """Prints events as lines while they arrive, or collects them for one JSON document or one table."""
+    """Prints events one per line as they arrive, or collects them for one JSON document or CSV table."""
 
     def __init__(self, count: int | None, *, as_json: bool, as_csv: bool, bom: bool) -> None:
         if as_csv and as_json:

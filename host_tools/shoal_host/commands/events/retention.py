@@ -67,8 +67,8 @@ def set_(
     removed, and removal begins within seconds. --max-age applies only after the node's clock has been
     synchronised for 24 hours, so pass --max-bytes too for boards without a network.
 
-    All policies that match a stream apply, so the strictest one decides. On a terminal, the command asks before it
-    overrules another policy, and before it reads an age such as 6m as minutes. Without a terminal, it only warns.
+    All policies that match a stream apply, so the strictest one decides. The command warns if the new policy overrules
+    another one, or if an age such as 6m (minutes) may mean months. On a terminal, it also asks for confirmation.
     """
     if max_age is None and max_count is None and max_bytes is None:
         raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")

@@ -123,7 +123,7 @@ def scavenge(
 async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us: int) -> list[str]:
     """Return a note for each stream that still has events older than `before_us`.
 
-    Removal stops at the first event that is too recent. Older events remain if they come after that event.
+    Removal stops at the first event that is too recent. If timestamps are out of order, older events may follow it.
     """
     notes, until = [], timestamp(max(before_us - 1, EARLIEST_US))
     for each in removed:

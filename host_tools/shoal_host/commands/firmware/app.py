@@ -42,7 +42,7 @@ def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> Non
     """Replace the program with the one in DIRECTORY.
 
     DIRECTORY has a main.py, or an executable file named run. The packages in its requirements.txt are sent too;
-    .git and virtual environments are not. If the program ends, its log is shown and the exit code is 1.
+    .git and virtual environments are not. If the program exits, its log is shown and the exit code is 1.
     """
     require_program(directory)
 

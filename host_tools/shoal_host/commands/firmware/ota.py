@@ -114,7 +114,7 @@ def _single(*, target: Target, store_url: str | None, allow_outage: bool) -> Sin
 @ota.command(epilog="\b\nExamples:\n  shoal ota confirm --url https://barn.local:4589\n")
 @target_options
 def confirm(*, target: Target, as_json: bool) -> None:
-    """Keep the version that a board is trying, without health checks.
+    """Keep a board's newly installed version, without health checks.
 
     A board normally confirms a new version by itself, once its health checks pass. The feature level does not change:
     see `shoal cluster confirm`.
@@ -163,7 +163,11 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
 
 
 async def _ask_all(cluster: ClusterClient) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
-    """Return the device status or error of each member, keyed by URL, and the URLs at which shoald responded."""
+    """Query all members, and return two results.
+
+    - A map from each member's URL to its device status, or to the error that occurred.
+    - The URLs at which shoald responded.
+    """
     asked = await cluster.ask_all()
     states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))
     return dict(zip((each.url for each in asked), states, strict=True)), tuple(

@@ -1,6 +1,6 @@
 """Compares the append throughput of shoal, etcd and NATS, with 64 connections spread over three nodes.
 
-The runs alternate between four setups: shoal over plain HTTP, and shoal, etcd and NATS through their client libraries.
+Each store is measured through its client library, and shoal also over plain HTTP. These four setups take turns.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ CONNECTIONS: Final = 64
 
 
 class Rival(msgspec.Struct, frozen=True):
-    """A store to compare with: its servers, the job that generates load, and advice if it is not installed."""
+    """A competing store: how to start its servers, how to generate load on it, and how to install it."""
 
     name: str
     about: str
