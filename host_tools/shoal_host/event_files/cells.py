@@ -30,10 +30,11 @@ A comma before exactly three digits is not matched, because it may be a thousand
 def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable[[str], str | None]:
     """Return a function that converts a cell to the text of a JSON number, or raises ValueError.
 
-    The function returns None for an empty cell and for a word that means "no reading". `decimal` names the decimal
-    separator: `point`, `comma`, or None to assume a point. With None, a number such as 1.500 is refused, because it
-    could mean 1500. It is accepted in a comma-separated table (`with_commas_between`), since locales that write 1.500
-    for 1500 do not separate cells with commas.
+    The function returns None for an empty cell and for a word that means "no reading".
+
+    `decimal` is the decimal separator: "point", "comma" or None. None assumes a point, but refuses a number such as
+    1.500, which could mean 1500. Comma-separated tables (`with_commas_between`) are exempt from that check, since
+    locales that write 1.500 for 1500 use other separators.
     """
     sign = _SIGNS[decimal or "point"]
     number = re.compile(rf"-?(0|[1-9][0-9]*)({re.escape(sign)}[0-9]+)?([eE][+-]?[0-9]+)?")

@@ -49,12 +49,13 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
 
 
 class RowIds:
-    """Derives each row's event id from its stream, time and content, and the number of equal rows before it.
+    """Generates event ids for the rows of a table with a time column.
 
-    Earlier releases took the ids from `with_chained_ids`. A row that is already stored under a chained id keeps it.
-    To find the rows with chained ids, the stream is read once over the time range of the file.
+    An id is derived from the stream, the row's time and content, and the number of identical rows before it. Identical
+    rows are counted in a temporary SQLite database, which spills to disk.
 
-    Equal rows may be anywhere in a file, so they are counted in a temporary SQLite database, which spills to disk.
+    Earlier releases used `with_chained_ids` instead. A row that they imported keeps its old id. To find such rows, the
+    stream is read once over the time range of the file.
     """
 
     def __init__(self, stream_id: str) -> None:
@@ -96,7 +97,7 @@ class RowIds:
         return str(UUID(bytes=bytes(raw)))
 
     async def _cover(self, streams: Streams, span: Span) -> None:
-        """Read the stream's events in the unread parts of the time range `span`, and record their chained ids."""
+        """Record the chained ids of the stored events in the time range `span`, skipping times already read."""
         read = self._read or Span(span.since_us, span.since_us - 1)
         self._read = Span(min(span.since_us, read.since_us), max(span.until_us, read.until_us))
         for since_us, until_us in ((span.since_us, read.since_us - 1), (read.until_us + 1, span.until_us)):

@@ -52,7 +52,10 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
 
 
 def event_of(common: NewEvent) -> MakeEvent:
-    """Return a function that makes a copy of the event `common` with the given JSON, verbatim, as its data."""
+    """Return a function that makes events from JSON text.
+
+    Each event is a copy of `common`, with the text as its data.
+    """
 
     def make(raw: bytes, place: str) -> NewEvent:
         read_json(raw, place)
@@ -66,11 +69,10 @@ def read_json_events(
 ) -> Iterator[Record]:
     """Yield the events in JSON Lines input or in a single JSON array. Raises InvalidRequest.
 
-    If `arrays` is true, input that begins with `[` is read as an array of events. Otherwise only an array that spans
-    several lines is read that way, and an array on a single line is the data of one event.
+    If the input begins with an array, each element is an event. Exception: if `arrays` is false and the array is on a
+    single line, the whole array is the data of one event.
 
-    A truncated last line is skipped if the input is a file (`of_file`). If the input is a pipe, such a line is an
-    error, because it means that the writing program has failed.
+    A truncated last line is skipped in a file (`of_file`). In a pipe it is an error, because the writer has failed.
     """
     if lines.beginning(0 if arrays else LINE_BYTES).lstrip().startswith(b"[") and (
         arrays or not _is_json(lines.beginning())

@@ -38,7 +38,7 @@ _UNIT: Final = re.compile(
 
 
 class TableForm(NamedTuple):
-    """The caller's options for a table: its separator, if known, and which columns are not plain text."""
+    """The caller's options for parsing a table: the separator, and the columns with types, times or numbers."""
 
     separator: str | None = None
     type_column: str | None = None
@@ -159,24 +159,24 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
 
 
 def _without_header(sample: list[str], form: TableForm) -> Layout:
-    """Return the most likely layout of a table in which no header has the requested columns.
+    """Guess the layout of a table that lacks the columns requested in `form`.
 
-    The error message can then list the column names that the table does have.
+    The error message can then list the columns that the table does have.
     """
     header = _best(sample, TableForm(form.separator))
     return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
 
 
 def _best(sample: list[str], form: TableForm) -> _Header | None:
-    """Return the best candidate for the header row in `sample`, or None if there is no candidate.
+    """Return the most likely header row in `sample`, or None if there is no candidate.
 
-    The best is the first candidate that all rows match and that is not a title. Failing that, it is the candidate that
-    the most rows match.
+    Prefer the first candidate that is not a title and whose columns fit all rows below it. Otherwise choose the
+    candidate whose columns fit the most rows.
     """
     best = None
     for header in _headers(sample, form):
         if best is not None and header.names == best.names:
-            break  # this row repeats the header, so the rows since the header are data
+            break  # the header is repeated here, so the rows in between are data
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
             continue  # this candidate's separator is just a character inside a cell
         if header.fits_all and (header.fitting or best is None or form.literal_names):
@@ -189,7 +189,7 @@ def _best(sample: list[str], form: TableForm) -> _Header | None:
 
 
 def _may_be_title(header: _Header) -> bool:
-    """Return whether `header` could be a title above the real column names, although all rows match it."""
+    """Return whether `header` could be a title line, even though its columns fit the rows below it."""
     has_words_below = any(not any(map(_VALUE.match, row)) for row in header.below[:UNIT_ROWS])
     return _could_be_data(header.names) and (header.has_values or has_words_below)
 
@@ -203,7 +203,10 @@ def _could_be_data(row: list[str]) -> bool:
 
 
 def _headers(sample: list[str], form: TableForm) -> Iterator[_Header]:
-    """Yield the header candidates: rows that contain all columns named in `form` and follow only titles."""
+    """Yield each row that could be the header.
+
+    Such a row contains all columns named in `form`, and has only title lines above it.
+    """
     above: list[list[str]] = []  # the earlier rows with several cells, which could be data
     is_first, first_match = True, None
     for at, line in enumerate(sample):
@@ -238,10 +241,10 @@ def _has_columns(names: list[str], form: TableForm) -> bool:
 
 
 def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool) -> bool:
-    """Return whether the rows `above` the candidate `header` are clearly titles.
+    """Return whether the rows `above` are clearly title lines that precede the candidate `header`.
 
-    A data row that consists of words can look like a header, and choosing it would drop the data above it. So it is not
-    enough that more rows match this candidate than an earlier candidate.
+    The test is strict, because a data row of words can look like a header. Choosing that row would drop the data above
+    it.
     """
     names, values = header.names, header.first_values
     if header.has_values or any(map(NO_READING.fullmatch, names)):
@@ -304,9 +307,9 @@ def _has_units(row: list[str], header: _Header, form: TableForm) -> bool:
 
 
 def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values: list[str]) -> bool:
-    """Return whether `row` is a row of units, given the text `time` in its time columns.
+    """Return whether `row` contains units rather than data. `time` is the text in its time columns.
 
-    A data row that merely lacks its time does not qualify, and is refused later.
+    Return False for a data row that merely lacks its time. Such a row is refused later.
     """
     if _VALUE.fullmatch(time.strip()) or re.search(
         r"\d\d", re.sub(r"[+\u2212-]\d\d?:?\d\d\b|(UTC|GMT) ?.[\d:]+|8601|1970|24 ?h", "", time)

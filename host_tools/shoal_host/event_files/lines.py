@@ -70,7 +70,7 @@ class Lines:
         return line
 
     def ahead(self, count: int) -> Iterator[list[bytes]]:
-        """Peek at up to `count` lines: yield a list of the buffered lines, and a new list after each read."""
+        """Peek at up to `count` lines. Yield the lines buffered so far, and again after each read of the source."""
         while True:
             yield [line.rpartition(b"\0")[2] for line in islice(self._ready, count)]
             if self._ended or len(self._ready) >= count or len(self._rest) > LINE_BYTES:
@@ -90,7 +90,7 @@ class Lines:
             )
 
     def has_more(self) -> bool:
-        """Return whether a non-blank line is buffered. Always returns True once `pieces` is in use."""
+        """Return whether a non-blank line is buffered. Always return True after reading with `pieces()` begins."""
         return self._in_pieces or any(line.strip() for line in self._ready)
 
     def beginning(self, most: int = LINE_BYTES) -> bytes:

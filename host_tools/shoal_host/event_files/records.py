@@ -16,9 +16,10 @@ WARNINGS: Final = 100
 class Record(NamedTuple):
     """An event to import, and the number of the line on which it begins.
 
-    `is_units` marks a row of units, which is not stored. Earlier releases stored such rows, so the ids of later events
-    still depend on the row. `misread` is set if earlier releases parsed the row's time incorrectly. It is the event
-    with the wrong time, and serves to recognise a row that is already imported.
+    Two fields serve to recognise rows that earlier releases imported:
+
+    - `is_units` marks a row of units. It is no longer stored, but the ids of later events still depend on it.
+    - `misread` is the event as those releases stored it, if they parsed its time incorrectly.
     """
 
     line: int

@@ -42,7 +42,7 @@ class TimedRow(NamedTuple):
 class _Before(NamedTuple):
     """The most recent unambiguous timestamp before the repeated hour.
 
-    `rows` is the number of consecutive rows with that timestamp. `step` is its difference from the timestamp before it.
+    `rows` is the number of consecutive rows with this timestamp. `step` is the interval since the previous timestamp.
     """
 
     since_epoch: timedelta
@@ -121,10 +121,10 @@ def _disambiguated(
 def _is_clock_change(
     rows: list[TimedRow], turn: int, shift: timedelta, before: _Before | None, after: timedelta | None
 ) -> bool:
-    """Return whether the jump in local time at index `turn` is the clock change.
+    """Return whether the jump in local time at index `turn` is the clock change, not two misordered rows.
 
-    The alternative is that two rows are slightly out of order. If a small jump were the clock change, almost an hour
-    would have passed between the two rows. That is accepted only if the other rows are similarly far apart.
+    A small jump implies that almost an hour passed between the two rows. It therefore counts as the clock change only
+    if the other rows are similarly far apart.
     """
     pause = abs(rows[turn].since_epoch - rows[turn - 1].since_epoch)
     times = [row.since_epoch for row in rows]

@@ -248,7 +248,7 @@ class _Table:
         return event, when
 
     def misread_time(self, row: _Row, when: datetime) -> datetime | None:
-        """Return the time that earlier releases parsed from `row`, or None unless it differs from `when`."""
+        """Return the wrong time that earlier releases parsed from `row`, or None. `when` is the correct time."""
         if len(self.times) != 1 or self._form.time_format is None:
             return None
         text = fitted(row.cells, self.names)[self.times[0]]

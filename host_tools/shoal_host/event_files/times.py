@@ -172,7 +172,7 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
 
 
 def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime | None:
-    """Return the time that earlier releases parsed from `text` if it may have been wrong, and otherwise None.
+    """Parse `text` as earlier releases did. Return None if they failed or cannot have misread it.
 
     Those releases passed the user's format directly to strptime, which ignores zone names and splits digits greedily.
     """
@@ -202,13 +202,16 @@ def _fitting_unit(text: str) -> str | None:
 
 
 def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
-    """Parse `text`, and return the time and the match of any zone that had to be removed before parsing."""
+    """Parse `text`, and return (time, zone match).
+
+    The match locates a time zone that had to be cut out of `text` before parsing. It is None if nothing was cut out.
+    """
     bare = form and form.removesuffix("%z")
     if (when := _parsed(text, bare)) is not None:
         return when, None
     for named in reversed(list(_ZONE.finditer(text[:100]))):
         if bare == form and named[0].startswith("-"):
-            continue  # unless the format has a zone, "-11:00" in 10:00-11:00 may end a time range
+            continue  # not necessarily a UTC offset: "-11:00" may be part of the range 10:00-11:00
         when = _parsed(text[: named.start()] + text[named.end() :], bare)
         if when is not None and when.tzinfo is None:
             return when, named
@@ -319,7 +322,10 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
 
 
 def _agreed(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
-    """Return the only UTC offset in `meanings` that agrees with `zone` at `when`, or raise ValueError."""
+    """Resolve the zone abbreviation `name` to one of its possible UTC offsets, `meanings`.
+
+    If `zone` is given, only its offsets at the time `when` qualify. Raises ValueError unless exactly one remains.
+    """
     if zone is not None and meanings:
         meanings = [offset for offset in meanings if offset in _offsets(when, zone)]
         if not meanings:

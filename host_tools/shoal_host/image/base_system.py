@@ -27,7 +27,7 @@ _U_BOOT_ENVIRONMENT_BYTES: Final = 0x4000
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:
     """Create the directories `bootloader`, `boot` and `root` in `output`.
 
-    The packages that their files come from are listed in `components.json`.
+    Also write `components.json`, which lists the packages that supplied the files.
     """
     tree, root = debian / "tree", output / "root"
     used = _bootloader(board, tree, output / "bootloader") + _root(board, tree, root)

@@ -16,7 +16,7 @@ from shoal_host.terminal.exits import DAMAGED, DENIED, USAGE, Failure
 
 
 def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:
-    """Map each RAUC slot class to the extent of the image that an update replaces."""
+    """Map each RAUC slot class (boot, rootfs) to the location of its file system in the card image."""
     extents = {extent.partition: extent for extent in manifest.extents}
     return dict(zip(SLOT_CLASSES, (extents["boot-a"], extents["root-a"]), strict=True))
 

@@ -32,8 +32,8 @@ _PRODUCTION: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal")
 class Certificates(msgspec.Struct, frozen=True):
     """The certificates of a set of signing keys, in PEM.
 
-    `root` and `intermediate` are self-signed. `chain` links the current intermediate to the earlier authorities, newest
-    first. `root_chain` does the same for the current root.
+    `root` and `intermediate` are self-signed. `chain` and `root_chain` hold the certificates, newest first, that link
+    the current intermediate and the current root to earlier authorities.
     """
 
     root: str

@@ -94,10 +94,10 @@ def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
 
 
 def _window_offset(base: bytes, segment: bytes, position: int) -> int:
-    """Return the offset in `base` of a window that is centred on the old copy of `segment`.
+    """Return the offset of the window of `base` against which `segment` is diffed.
 
-    Added files shift data away from `position`, so the old copy is located by searching `base` for samples of
-    `segment`.
+    The window is centred on the old copy of `segment`. Added files may have shifted that copy away from `position`, so
+    `base` is searched for samples of `segment`.
     """
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):

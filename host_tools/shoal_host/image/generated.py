@@ -16,7 +16,7 @@ FILLED_PARTITIONS: Final = ("bootloader", "boot-a", "root-a")
 def genimage_config(layout: Layout) -> str:
     """Return the genimage.cfg that builds `card.img`.
 
-    Each block and each filled partition is read from a file `NAME.img`.
+    genimage reads the contents of each raw block and each non-empty partition from a file `NAME.img`.
     """
     lines = ["image card.img {", f"  size = {layout.size}", "  hdimage {", f"    align = {ERASE_BLOCK}"]
     lines += [f"    extended-partition = {EXTENDED_PARTITION}", "  }"]

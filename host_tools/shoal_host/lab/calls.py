@@ -46,7 +46,7 @@ def placed_event(event: dict[str, Any]) -> Placed:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """A lab client's name, the nodes that it may call, and the recorder for its operations."""
+    """The context of a lab client: its name, the nodes that it may call, and the recorder of its operations."""
 
     name: str
     rng: random.Random

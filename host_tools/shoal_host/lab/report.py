@@ -18,16 +18,17 @@ from shoal_host.lab.schedule import NONE
 QUORUM_FROM: Final = 3
 """The smallest cluster size that stays available while one node is faulty."""
 ELECTED_MS: Final = 10_000
-"""Twice the longest election timeout. If a fault lasts longer, the healthy nodes must have a leader."""
+"""The time in which the healthy nodes must elect a leader during a fault: twice the longest election timeout."""
 
 
 class FaultRow(msgspec.Struct, frozen=True):
     """The statistics for one kind of fault.
 
-    `operations` counts started operations and `acked` counts acknowledged appends, both from each injection until its
-    effects were gone. `acked_during` counts acknowledged appends only while the fault was active. `stayed_ms` is the
-    total active time. `longest_gap_ms` is the longest time without an acknowledgement, ignoring episodes with two
-    simultaneous faults.
+    - `operations`: operations started between injection and full recovery.
+    - `acked`: appends acknowledged in the same period.
+    - `acked_during`: appends acknowledged while the fault was active.
+    - `stayed_ms`: the total time for which the fault was active.
+    - `longest_gap_ms`: the longest time without an acknowledgement, ignoring episodes with two faults at once.
     """
 
     fault: str
@@ -113,9 +114,9 @@ def _count(sorted_us: Sequence[int], begin_us: int, end_us: int) -> int:
 
 
 def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
-    """Return a message for each fault under which no operation ran or succeeded.
+    """Return a message for each fault during which no operation ran, or none succeeded.
 
-    A run without successful operations proves nothing about that fault.
+    The run proves nothing about such a fault.
     """
     found = []
     for row in rows:

@@ -134,7 +134,7 @@ class Client:
             self._own_version = version
 
     async def _read(self, stream_id: str, consistency: Consistency) -> bool:
-        """Read the last few events of a stream that this client has seen, and any newer events."""
+        """Read a stream, starting a few events before the last version that this client has seen."""
         after = max(0, self._seen.get(stream_id, NO_STREAM) - 3)
         call = self._caller.begin("read", stream_id=stream_id, consistency=consistency, after=after)
         path = f"/v1/streams/{stream_id}?from={after}&limit={_PAGE}&consistency={consistency}"

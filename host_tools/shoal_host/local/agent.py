@@ -94,7 +94,7 @@ async def _readings(node: LocalNode, after: int | None) -> AsyncIterator[Event |
 
 
 async def _renewed(node: LocalNode, used: str | None) -> bool:
-    """Create a token if the node requires one, and return whether the current token differs from `used`."""
+    """Create a token if the node requires one. Return whether `node.token` now differs from the token `used`."""
     try:
         node.token.renew()
     except ConfigError as error:

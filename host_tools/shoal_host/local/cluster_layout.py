@@ -34,7 +34,7 @@ class Place:
 
 
 def shoald_arguments(data_dir: Path, listen: str, options: Sequence[str] = ()) -> list[str]:
-    """Return the arguments for the Python interpreter that run `shoald`."""
+    """Return the Python command-line arguments that start `shoald`."""
     return ["-m", "shoal", "--data-dir", str(data_dir), "--listen", listen, *options]
 
 
@@ -44,7 +44,7 @@ def shoald_options(place: Place, places: Sequence[Place]) -> list[str]:
 
 
 def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """Return the `shoald` options that make the node at `place` a member of the cluster of `places`.
+    """Return the `shoald` options that make the node `place` a cluster member. `places` lists all members.
 
     If `places` has only one entry, the node runs standalone.
     """

@@ -66,7 +66,7 @@ class Died(Failure):
 def require_free(listen: str, choose: str = "--listen {}") -> None:
     """Raise ConfigError if the address `listen` cannot be bound.
 
-    `choose` is a format string for the option that the message suggests; `{}` stands for another address.
+    The message suggests another address, which it inserts into the format string `choose`.
     """
     try:
         host, port = split_address(listen)

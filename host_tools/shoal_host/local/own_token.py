@@ -20,11 +20,10 @@ A wildcard is needed because the token is created before the node's name is know
 class OwnToken:
     """The access token that `shoal up` uses for one of its nodes.
 
-    If SHOAL_TOKEN is set, it is passed as `given` and used. Otherwise a temporary token is created, which can only read
-    and append to `board-*`. `text` is the token to send, or None while the node requires none.
-
-    A node starts to require tokens as soon as its first token is created, even while it is running. The nodes of a
-    cluster share their tokens, so each node's token needs a different `name`.
+    - `given` is the value of SHOAL_TOKEN. Without it, a temporary token is created that can only read and append to the
+      streams `board-*`.
+    - `text` is the token to send, or None while the node requires none. A running node may start to require one.
+    - `name` must differ for each node, because the nodes of a cluster share their tokens.
     """
 
     def __init__(self, data_dir: Path, given: str | None, name: str = OWN_NAME) -> None:
@@ -48,7 +47,7 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Create a token if the node requires tokens and would not accept `text`.
+        """Create a token if the node requires one and would not accept the current token.
 
         A token that the user supplied is never replaced.
         """

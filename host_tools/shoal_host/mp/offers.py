@@ -1,4 +1,4 @@
-"""Publishes and withdraws the release that a cluster offers to the devices of one target."""
+"""Publishes and withdraws application releases. Each release is for a target, a named group of devices."""
 
 from __future__ import annotations
 

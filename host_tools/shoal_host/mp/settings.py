@@ -67,15 +67,15 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
             raise ValueError("`discovery` is on unless it is false")
 
     def rotated(self, key: str, salt: str) -> Settings:
-        """Return the settings with a new key derived from `key` and `salt`, and with `key` as a former key."""
+        """Return the settings with a new key derived from `key` and `salt`. `key` is added to `former_keys`."""
         new_key = rotated_key(bytes.fromhex(key), bytes.fromhex(salt)).hex()
         older = [each for each in (*self.host.former_keys, self.key) if each not in {key, new_key}]
         return replace(self, key=new_key, host=replace(self.host, former_keys=(*older, key), salt=salt))
 
     def for_device(self, present: Identity | None) -> bytes:
-        """Return the dev.json to write to a device whose current identity is `present`.
+        """Return the dev.json to write to a device. `present` is the identity that the device has now.
 
-        If the device's key comes from a rotation that this machine has not recorded, that key is kept.
+        If the device has rotated its key and this machine has no record of that, the device's key is kept.
         """
         key = self.key
         if present and present.key_id == self.key_id and present.key not in self.host.former_keys:

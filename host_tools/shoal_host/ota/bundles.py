@@ -80,7 +80,7 @@ class Sender:
 
         def progress(received: int, _total: int) -> None:
             nonlocal begun
-            if begun:  # the first call reports the bytes that the board already had
+            if begun:  # skip the first call, which reports bytes from an earlier upload
                 self.sent_bytes += max(0, received - work.done)
             begun = True
             work.advance(received - work.done)

@@ -32,7 +32,7 @@ from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15
-"""The deadline for sending a restart request after recording it in the plan. A late request is dropped."""
+"""The maximum time between recording a restart in the plan and requesting it. After that, no request is sent."""
 TAKE_OVER_S: Final = 3 * REQUEST_S
 """How long a process that takes over a rollout waits for a restart that the previous process recorded."""
 

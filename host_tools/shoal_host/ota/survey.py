@@ -69,9 +69,10 @@ def problem_of(
 ) -> str:
     """Return the reason why a member is unhealthy, or "" if it is healthy.
 
-    `member` is the leader's view of the member, `own` is the member's own view, and `device` is its agent's status.
-    Under load the lag is rarely 0, so a member is considered caught up once it reaches `committed`, a commit index that
-    was read slightly earlier.
+    - `member`: the member's state according to the leader.
+    - `own`: its state according to itself.
+    - `device`: the status of its board agent.
+    - `committed`: a slightly earlier commit index, which the member must have reached. Under load, lag is rarely 0.
     """
     if own is None or not member["alive"]:
         return "does not respond"

@@ -150,8 +150,7 @@ def _print_document(code: str, detail: str, facts: Mapping[str, Any]) -> None:
 def json_document(value: Any) -> bytes:
     """Return `value` as JSON on one line, with control characters escaped.
 
-    If a string, such as a file name, is not valid UTF-8, all non-ASCII characters are escaped as the `json` module
-    does.
+    If any string (such as a file name) is not valid UTF-8, all non-ASCII characters are escaped too.
     """
     try:
         document = _encode(value)

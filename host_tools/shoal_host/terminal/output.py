@@ -90,7 +90,7 @@ def _shown(cell: object) -> str:
 
 
 def note_connection(lost: ShoalError | None) -> None:
-    """Report that the connection to the node was lost with the error `lost`, or restored if `lost` is None."""
+    """Report a change in the connection to the node. `lost` is the error, or None after reconnecting."""
     if lost is None:
         note("shoal: reconnected to the node, nothing was missed")
     else:

@@ -189,9 +189,10 @@ async def _existing(store: Store, name: str) -> Selection:
 
 
 async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...], *, as_json: bool) -> Any:
-    """Return a selector that requires all `tags`, unless subscription `name` exists with "any" semantics.
+    """Return a selector that requires all of `tags`.
 
-    Earlier releases took several tags to mean "any of these". Subscriptions created that way keep that meaning.
+    Exception: earlier releases selected events with any of the tags. If subscription `name` was created that way, its
+    selector keeps that meaning.
     """
     try:
         found = await store.subscriptions.get(name)
@@ -209,9 +210,9 @@ async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...
 
 
 async def _note_others(store: Store, name: str, own: str | None) -> None:
-    """Tell the user if another consumer is receiving all events of the subscription.
+    """Tell the user if the subscription delivers only to another consumer (strategy `single`).
 
-    `own` is this consumer's name. A listed consumer with that name is this consumer's earlier connection.
+    `own` is this consumer's name, so that its own earlier connection is not reported.
     """
     found, stats = await store.subscriptions.get(name), await store.subscriptions.stats(name)
     if found.options.strategy == "single" and stats.consumers and stats.consumers[0] != own:
