@@ -127,8 +127,8 @@ class WrongExpectedVersion(ShoalError):
 class ConditionFailed(ShoalError):
     """The append's condition failed, so nothing was stored.
 
-    `position` is the position of an event that matches the condition and is newer than the condition allows. If
-    `removed` is true, events up to `position` were removed and may have matched.
+    `position` identifies an event that violates the condition. If `removed` is true, events up to `position` were
+    removed, and one of them may have violated it.
     """
 
     code = "condition-failed"
@@ -171,9 +171,9 @@ class EventIdReused(ShoalError):
 
 
 class OtherHistory(ShoalError):
-    """The position belongs to another history of the store, so it may now refer to a different event.
+    """The position comes from an earlier history of the store, so it may now refer to a different event.
 
-    A new history begins when the store is restored, recovered, or dropped and created again.
+    A store begins a new history, and may reuse positions, when it is restored, recovered, or dropped and recreated.
     """
 
     code = "other-history"

@@ -38,7 +38,7 @@ def _entry(record: LoggedEntry) -> Entry:
 
 
 def configuration_record(configuration: Configuration) -> tuple[Kind, int, int, bytes]:
-    """Return the first record of a log. Members with the same initial configuration write identical bytes."""
+    """Return the first record of a log. The same configuration gives the same bytes on every member."""
     return (Kind.CONFIGURATION, 1, 0, msgspec.msgpack.encode(configuration))
 
 
@@ -67,10 +67,11 @@ def begin_log(log: Log, members: Sequence[Member]) -> bool:
 
 
 def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None:
-    """Make `own` the only voter in a term above `term`, after a quorum was lost or a backup was restored.
+    """Make this node (`own`) the only voter, after a quorum was lost or a backup was restored.
 
-    Existing entries are kept. Events that only other members had stored are lost, and their positions will be reused.
-    The store therefore begins a new history, which `random_bytes` identifies. Blocks. Raises OSError, DiskFull.
+    The new term is greater than `term`. Existing entries are kept, but events that only other members had stored are
+    lost. Their positions will be reused, so the store gets a new history id, made from `random_bytes`. Blocks. Raises
+    OSError, DiskFull.
     """
     state = HardState(max(term, log.hard_state.term) + 1)
     before = log.configurations[-1][1] if log.configurations else Configuration()
@@ -93,7 +94,7 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
 class LogWriter:
     """Writes entries, the term and the vote on the journal's thread.
 
-    `give_reserve` releases the reserve, which is disk space set aside for use when the disk is full.
+    Some disk space is set aside for when the disk is full. The callback `give_reserve` frees that space.
     """
 
     def __init__(self, log: Log, give_reserve: Callable[[], None]) -> None:
@@ -132,12 +133,13 @@ class LogWriter:
 
 
 class LogReader:
-    """Reads entries for members that lag too far for the in-memory cache, one message at a time.
+    """Reads entries from the journal for followers that need entries older than the in-memory cache.
 
-    `read` runs on the journal's thread, and `release_if_idle` on the event loop. Scanning the segment from its
-    beginning for each message would delay the thread's syncs, so each read continues where the previous read ended. A
-    read may therefore return entries that have since been replaced in the log. The Raft core detects stale entries by
-    their terms before it sends anything. It then requests the same range again, which restarts the reader.
+    `read` runs on the journal's thread, and `release_if_idle` on the event loop.
+
+    Each read continues where the previous one ended, because rescanning the segment would delay syncs. A read may
+    therefore return entries that have since been replaced. The Raft core detects these by their terms before sending
+    them, and requests the same range again, which restarts the reader.
     """
 
     def __init__(self, log: Log) -> None:

@@ -52,9 +52,9 @@ class MembershipChanges:
                 await self._commit(after)
 
     async def make_first(self, due: Callable[[], Iterable[Configuration]]) -> None:
-        """Commit the first configuration that `due` yields. Does nothing while another change is in progress.
+        """Call `due` for candidate configurations, and commit the first one, if any.
 
-        A failure is only logged, since the caller tries again.
+        Does nothing while another change is in progress. A failure is only logged, since the caller tries again.
         """
         if self._lock.locked():
             return

@@ -1,4 +1,4 @@
-"""The proposals and reads of this node that wait for a result from Raft."""
+"""Tracks this node's proposals and reads while they wait for a result from Raft."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ class Proposals:
         self._pending[index] = (term, done)
 
     def dispatch(self, entries: Sequence[Entry], take: Callable[[Sequence[Entry]], None]) -> None:
-        """Dispatch committed entries in log order, and complete the pending proposals among them.
+        """Pass committed entries to the callback `take` in log order, and complete their pending proposals.
 
-        `take` is called with all entries except the commands that this node proposed.
+        A command that this node proposed goes only to its proposal's callback, not to `take`.
         """
         if not self._pending:
             take(entries)
@@ -57,7 +57,7 @@ class Proposals:
 class ReadRequests:
     """Batches the reads of one event loop iteration into one read index request.
 
-    `ask` is called with the id of each request and a flag that says whether a quorum must confirm the read index.
+    The callback `ask` sends the request. It takes the request id, and whether a quorum must confirm the index.
     """
 
     def __init__(self, ask: Callable[[int, bool], None]) -> None:

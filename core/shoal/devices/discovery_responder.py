@@ -20,7 +20,7 @@ from shoal.errors import InvalidRequest, NotFound, ShuttingDown, Unavailable
 POLL_S: Final = 1.0
 """How often a member of a cluster checks for devices that were registered through another member."""
 JOIN_S: Final = 15.0
-"""How often to join the multicast group on network interfaces that have come up since the previous attempt."""
+"""How often to check for new network interfaces and join the multicast group on them."""
 
 _ANY: Final = "0.0.0.0"  # noqa: S104 - only a socket with this address receives broadcasts
 _PROBE_BYTES: Final = 128

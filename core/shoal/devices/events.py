@@ -1,6 +1,6 @@
 """Converts the records of a device's log to events.
 
-Even an invalid record yields an event, so no record is lost or blocks the records after it.
+Even an invalid record yields an event. It is therefore not lost, and does not block later records.
 """
 
 from __future__ import annotations
@@ -132,8 +132,8 @@ def writes_of(
 ) -> list[TimedWrite]:
     """Group the drafts into writes, keeping the order of the device's log.
 
-    An event's id is normally derived from its record. In the streams listed in `taken_in`, the derived ids are already
-    in use, so each event gets a new id and keeps the derived id in its metadata.
+    An event's id is normally derived from its record. `taken_in` lists the streams in which such ids are already in
+    use. Events for these streams get new ids, and keep the derived id in their metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:

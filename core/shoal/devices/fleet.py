@@ -65,9 +65,9 @@ class Fleet:
     async def respond(
         self, name: str, log: str, action: Action, body: bytes, address: str | None
     ) -> tuple[bytes, bool]:
-        """Handle a request. Return the signed response, and whether the batch contradicts the log's high-water mark.
+        """Handle a device's request. Raises Unauthorized, InvalidRequest, NotFound, Unavailable.
 
-        Raises Unauthorized, InvalidRequest, NotFound, Unavailable.
+        Returns the signed response, and whether the records sent conflict with those already stored.
         """
         signed = wire.split_mac(body, f"/d/v1/{name}/{log}/{action}")
         device, key = await self._authenticate(name, signed, address)

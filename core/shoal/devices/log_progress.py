@@ -51,7 +51,7 @@ class Progress(NamedTuple):
 
 
 def contradicts(batch: Batch, mark: Mark) -> bool:
-    """Return whether the batch's CRC at the high-water mark differs from the stored CRC, meaning the records differ."""
+    """Return whether the batch conflicts with the stored records, by comparing their CRCs at the high-water mark."""
     return _crcs(batch).get(mark.hwm, mark.crc) != mark.crc
 
 
@@ -60,16 +60,19 @@ def _crcs(batch: Batch) -> dict[int, int]:
 
 
 def _continued(marks: Marks, batch: Batch) -> int:
-    """Return the highest high-water mark whose CRC occurs in the batch, or 0.
+    """Find the known log that the batch continues, and return that log's high-water mark (0 if there is none).
 
-    A matching CRC identifies the parent log even if the device has lost the parent's id.
+    Logs are matched by CRC, because the device may have lost the log's id. The highest matching mark wins.
     """
     crcs = _crcs(batch)
     return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)
 
 
 def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: int) -> Progress | None:
-    """Return the progress that `batch` makes, or None if it has no new records or contradicts the high-water mark."""
+    """Return the batch's new records, with the resulting notices and high-water marks.
+
+    Returns None if no record is new, or if the batch conflicts with the stored records.
+    """
     mark = marks.of(log)
     records = [record for record in batch.records if record.seq > mark.hwm]
     if not records or contradicts(batch, mark):

@@ -46,11 +46,11 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
     taken_in: set[str] = set()
-    # The loop ends: each failed save is caused by one stream, and no stream fails twice for the same reason.
+    # This loop terminates: each retry is caused by one stream, and no stream fails twice for the same reason.
     while True:
         drafts = await _drafts(store, source, progress)
-        # Event ids that are already in use suggest that the high-water mark of the batch's log was evicted. In that
-        # case, also skip the records that are already stored from that log.
+        # If event ids were already in use, this log's high-water mark was probably evicted. Then check this log too for
+        # records that are already stored.
         drafts = await _not_stored(store, source, drafts, [mark, *earlier] if taken_in else earlier)
         writes = writes_of(drafts, source, taken_in, lambda: ids.take(1)[0])
         try:

@@ -74,8 +74,8 @@ _decode_keys: Final[Callable[[bytes], Keys | None]] = msgspec.json.Decoder(Keys 
 class Registered(NamedTuple):
     """The decoded registry.
 
-    `damaged` names the devices whose entry is corrupt; they have no key. If `whole` is false, the registry is so
-    damaged that devices may be missing.
+    `damaged` lists the devices whose entry is corrupt; they have no key. `whole` is false if entire entries may have
+    been lost.
     """
 
     devices: Mapping[str, Device]

@@ -36,7 +36,10 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class _Latest(msgspec.Struct, frozen=True):
-    """The latest release for a target. `version` is kept after a withdrawal, because devices may still run it."""
+    """The latest release for a target.
+
+    Withdrawing the release clears `release` but keeps `version`, because devices may still run that version.
+    """
 
     version: int = 0
     release: SignedRelease | None = None

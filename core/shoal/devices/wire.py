@@ -21,7 +21,7 @@ GROUP: Final = "239.255.77.77"
 JSON_FORMAT: Final = 0
 CBOR_FORMAT: Final = 1
 QUALITIES: Final = ("unknown", "node", "ntp")
-"""The source of a device's time, indexed by the number in a payload."""
+"""The possible sources of a device's time. A payload identifies its source by an index into this tuple."""
 
 _REQUEST: Final = Struct("<8x8sIqI")
 _BATCH: Final = Struct("<IHI")
@@ -46,8 +46,8 @@ class Signed(NamedTuple):
 class Request(NamedTuple):
     """The fields that all requests share.
 
-    If the device's log has diverged, `parent` is the log's previous id. `clock` identifies the device clock from which
-    `now_ms` was read.
+    A device whose log has diverged from the stored records continues under a new log id, and sends the old id as
+    `parent`. `clock` identifies the device clock from which `now_ms` was read.
     """
 
     parent: str | None

@@ -101,7 +101,7 @@ class DiscoveredPeers:
         self._least_boots: dict[str, int] = {}
 
     def expect_boots(self, boots: dict[str, int]) -> None:
-        """Set the lowest acceptable boot counter of each node id, as saved before this node restarted."""
+        """Restore the boot counters saved before a restart, by node id. Beacons with a lower counter are rejected."""
         self._least_boots = dict(boots)
 
     def boot_of(self, node_id: str) -> int:

@@ -118,9 +118,10 @@ class Discovery:
     def addresses(self) -> list[str]:
         """Return the addresses at which to look for members.
 
-        These are the seeds, the announced addresses (except those of other clusters), the DNS results, and the members'
-        last known addresses. If another node announces this node's id, usually because it runs from a cloned card, its
-        address is included so that the TLS handshake can detect the duplicate.
+        - The seeds, the DNS results, and the members' last known addresses.
+        - The addresses of discovered nodes, unless they belong to another cluster.
+        - The addresses of any node that announces this node's id, usually from a cloned card. Connecting to that node
+          lets the TLS handshake detect the duplicate.
         """
         discovered = [each for peer in self.peers() if not self._is_foreign(peer) for each in peer.addresses]
         known = [address for peer in self._known.all() for address in peer.addresses]

@@ -128,7 +128,7 @@ class Multicast:
         return True
 
     def _leave(self, indexes: Iterable[int]) -> None:
-        """Leave the group on missing or broken interfaces, to free memberships for others."""
+        """Leave the group on missing or broken interfaces, because a socket can join only on a limited number."""
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:

@@ -81,10 +81,10 @@ async def enrol(
     renew: bool = False,
     timeout_s: float = TURN_S,
 ) -> Subject:
-    """Get this node's certificate from the first of `addresses` that issues one, and store it in `directory`.
+    """Obtain this node's certificate, trying `addresses` in order, and store it in `directory`.
 
-    Without `node_id`, the node id is derived from the node's key. With `renew`, an existing certificate is replaced by
-    a certificate for a new key. Retrying after any failure is safe: the key stays the same, so the token remains valid.
+    The node id defaults to one derived from the node's key. If `renew` is true, the node gets a new key and replaces
+    its certificate. A retry after any failure uses the same key, so the token remains valid.
 
     Raises ConfigError if the token is malformed or the directory already has a certificate, EnrolmentRefused if the
     cluster refuses, Unreachable if no authenticated node of the cluster responds, and OSError.
@@ -121,9 +121,9 @@ async def enrol_at_first_start(
     stop: asyncio.Event,
     retry_s: float = RETRY_S,
 ) -> None:
-    """Enrol a node that has no certificate, retrying until `stop` is set, and then delete the token file.
+    """Enrol this node unless it has a certificate, and then delete the token file.
 
-    Raises ConfigError, EnrolmentRefused, OSError.
+    Retries until enrolment succeeds or `stop` is set. Raises ConfigError, EnrolmentRefused, OSError.
     """
     if not await asyncio.to_thread((directory / CERTIFICATE_FILE).exists):
         token = await asyncio.to_thread(_read_token_file, token_file)
@@ -206,7 +206,7 @@ async def _ask(address: str, text: TokenText, request: _Request) -> tuple[bytes,
 
 
 def _check_offer(offer: Offer, pinned: bytes, tls_certificate: bytes) -> None:
-    """Raises CertificateError unless the token's authority has signed the TLS key of this connection."""
+    """Raise CertificateError unless the authority named in the join token signed the server's TLS key."""
     if offer.version != ENROLMENT_VERSION:
         raise CertificateError(
             f"the server uses enrolment version {offer.version}: update whichever node is older"

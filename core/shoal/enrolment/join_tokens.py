@@ -1,15 +1,13 @@
 """One-time tokens with which a node requests its certificate.
 
-A token has two parts. The authority's fingerprint lets the node authenticate the cluster before it sends anything, and
-a secret lets the cluster authenticate the node. Only the secret's SHA-256 is stored, in `join-tokens.json` next to the
-signing key. The secret has 128 random bits, so it cannot be guessed.
+A token has two parts. The certificate authority's fingerprint lets the node authenticate the cluster. A secret of 128
+random bits lets the cluster authenticate the node. Only the secret's SHA-256 is stored, in `join-tokens.json` next to
+the signing key.
 
-Boards have no reliable clock, so a token's lifetime is measured in the signer's running time. Each minute is deducted
-in advance, so that a restart never extends the lifetime. If the wall clock is known to be right, the token also expires
-by wall-clock time, whichever comes first.
+Boards have no reliable clock, so a token's lifetime counts down while the signer runs. Each minute is deducted as it
+begins, so a restart never extends the lifetime. If the wall clock is known to be right, it can also expire the token.
 
-A token is valid for one key of one node. That node may retry after a lost response, but no other node can use the
-token.
+A token is valid for one key of one node. Only that node may use it again, to retry after a lost response.
 """
 
 from __future__ import annotations

@@ -49,9 +49,9 @@ def can_enrol(directory: Path) -> bool:
 class Enroller:
     """Issues certificates to nodes that present a join token.
 
-    `protocol` creates the handler for a connection (see PeerTransport's `enrol`). `key_hash` returns the hash of the
-    TLS key that the port currently presents. `taken` returns whether a node id belongs to a member with a different
-    key.
+    - `protocol()` creates the handler for a connection (see PeerTransport's `enrol`).
+    - The callback `key_hash` returns the hash of the server's current TLS key.
+    - The callback `taken` returns whether a member with a different key already uses a node id.
 
     Use an Enroller only on the event loop's thread, and call `close` when done. The authority and token files are
     reread for each applicant.
@@ -85,7 +85,7 @@ class Enroller:
         return asyncio.StreamReaderProtocol(reader, self._begin)
 
     async def close(self) -> None:
-        """Cancel all enrolments in progress, and stop ageing the tokens."""
+        """Cancel all enrolments in progress, and the task that counts down the tokens' lifetimes."""
         tasks = {self._ageing, *self._serving}
         for task in tasks:
             task.cancel()

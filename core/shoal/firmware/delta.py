@@ -1,7 +1,8 @@
-"""Rebuilds a signed bundle from a delta and its base: the running boot image, followed by the running root image.
+"""Rebuilds a signed firmware bundle from a delta against the running firmware.
 
-A delta consists of a header, the bundle's tail (the signature and everything after it), and a zstd patch for each
-segment of the payload. Each patch refers to one window of the base, so memory use does not grow with the images.
+The delta's base is the running boot image followed by the running root image. A delta consists of a header, the
+bundle's tail (the signature and everything after it), and a zstd patch for each segment of the payload. Each patch
+refers to one window of the base, so memory use does not grow with the images.
 """
 
 from __future__ import annotations
@@ -56,8 +57,7 @@ def delta_target(path: Path) -> tuple[str, int]:
 def apply_delta(delta: Path, boot: Path, root: Path, output: Path) -> None:
     """Rebuild the bundle at `output` from `delta` and the running slot's partitions. Raises ValueError, OSError.
 
-    `delta_target` reports the expected size and SHA-256. No more than that size is written, and `output` is created
-    only if the SHA-256 matches.
+    Writes at most the size declared in the delta's header, and creates `output` only if the declared SHA-256 matches.
     """
     with delta.open("rb") as source, TemporaryDirectory(dir=output.parent) as temporary:
         header, unfinished = _read_header(source), Path(temporary, "bundle")

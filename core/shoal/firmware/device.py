@@ -61,7 +61,7 @@ class RemoveAppQuery(msgspec.Struct, frozen=True):
 
 
 class LogText(msgspec.Struct, frozen=True):
-    """Output of a service. `skipped` is true if the output at the request's cursor has been discarded."""
+    """A service's output. `skipped` is true if some output after the request's cursor was already discarded."""
 
     text: str
     cursor: str | None

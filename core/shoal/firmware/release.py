@@ -12,9 +12,9 @@ Selector = Literal["u-boot", "tryboot"]
 class Release(msgspec.Struct, frozen=True):
     """A version of the firmware for one kind of board.
 
-    `built_s` is the Unix timestamp of the firmware's sources; at boot, a board's clock is never earlier than this.
-    `selector` is the mechanism that chooses the slot to boot. `feature_level` is the highest feature level whose data
-    this version can read.
+    - `built_s`: the Unix timestamp of the firmware's sources. A board never boots with an earlier time.
+    - `selector`: the mechanism that chooses the slot to boot.
+    - `feature_level`: the highest feature level (data format version) that this firmware can read.
     """
 
     board: str

@@ -36,10 +36,11 @@ class UpdateFailure(msgspec.Struct, frozen=True):
 
 
 class UpdateStatus(msgspec.Struct, frozen=True):
-    """The state of a board's firmware updates. The meaning of `pending` depends on `phase`.
+    """The state of a board's firmware updates. `pending` is the new version, and `phase` is its state.
 
-    In `installing`, the pending version is being written, and `percent` shows the progress. In `installed`, it waits
-    for a restart. In `trying`, it is running but not yet confirmed, and `waiting_for` says why.
+    - `installing`: it is being written, and `percent` shows the progress.
+    - `installed`: it waits for a restart.
+    - `trying`: it is running but not yet confirmed, and `waiting_for` says why.
 
     `previous` is the version that a rollback would boot. `failures` lists the latest failures, oldest first.
     """

@@ -71,9 +71,10 @@ class Process(msgspec.Struct, frozen=True):
 class BoardClock(msgspec.Struct, frozen=True):
     """The state of the board's clock. `quality` is the time source: `ntp`, `rtc` (a hardware clock), or `unknown`.
 
-    `disagreement` is set on the leader if the timestamps of new events differ from its clock. `order-ahead` means that
-    an earlier event was given a future timestamp. The `timestamp` of new events is then ahead too, but their
-    `clock_time` is right. `clock-not-believed` means that the clock is not trusted and is not used for new events.
+    On the leader, `disagreement` says why the timestamps of new events differ from the clock, if they do:
+
+    - `order-ahead`: an earlier event has a future `timestamp`, so new events do too. Their `clock_time` is right.
+    - `clock-not-believed`: the clock is not trusted, so it is not used for new events.
     """
 
     quality: Quality = "unknown"
@@ -81,9 +82,9 @@ class BoardClock(msgspec.Struct, frozen=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """The health of the board. `level` is the worst of the levels of memory, disk and temperatures.
+    """The health of the board. `level` is the worst rating among memory, disk and temperatures.
 
-    `conflict` is the same as in `GET /v1/cluster`. `problems` are those that the board's firmware reports.
+    `conflict` describes a node identity conflict, as in `GET /v1/cluster`. `problems` comes from the board's firmware.
     """
 
     level: Level

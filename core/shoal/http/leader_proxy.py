@@ -30,7 +30,7 @@ from shoal.http.protocol.routing import request_target
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
-"""How long to keep waiting for a response after the leader steps down, which the request itself may have caused."""
+"""How long to keep waiting for a response after the leader steps down. The request may have made it step down."""
 STALLED_AFTER_S: Final = 1.0
 MOST_STALLED: Final = 16
 """The limit on forwarded responses whose clients have stopped reading.

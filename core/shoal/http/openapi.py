@@ -36,7 +36,7 @@ _SCHEMA_NAMES: Final = {
     b"SetTimeRequest": b"Now",
     b"VerificationProblem": b"Flaw",
 }
-"""Maps class names to their published schema names, where the two differ. Generated clients depend on the latter."""
+"""Maps class names to schema names where they differ. Generated clients depend on the schema names."""
 _RENAMED: Final = re.compile(rb"\b(?:%b)\b" % b"|".join(_SCHEMA_NAMES))
 
 _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
@@ -287,7 +287,7 @@ def _problems(route: Route[Any]) -> dict[int, list[str]]:
 
 
 def _history_of(route: Route[Any]) -> tuple[str, ...]:
-    """Return the name of the history header in a tuple, or an empty tuple if the route belongs to no store."""
+    """Return `(HISTORY,)`, the extra header of a store's routes, or `()` for any other route."""
     return (HISTORY,) if route.of_store else ()
 
 

@@ -47,9 +47,9 @@ def check_live(direction: str, limit: int | None) -> None:
 async def tail_stream(
     call: Call, selection: EventFilter, start: int, resumed: int | None
 ) -> web.StreamResponse:
-    """Send the events of a stream from version `start` on, or after the position `resumed`.
+    """Tail a stream from version `start`. The stream need not exist yet.
 
-    The stream may not exist yet.
+    If the client is reconnecting, `resumed` is the last position it received, and the tail continues after that.
     """
     after = await _position_before(call, start) if resumed is None else resumed
     return await _serve(call, _Tail(call, selection, after, call.stream_id, start).send)
@@ -83,7 +83,7 @@ async def last_event_id(call: Call) -> int | None:
 
 
 async def _position_before(call: Call, start: int) -> int:
-    """Return the global position after which a tail must begin in order to deliver the stream from version `start`."""
+    """Return the global position after which to start a tail, so that its first event has version `start`."""
     head = call.store.head
     if start == 0:
         return 0

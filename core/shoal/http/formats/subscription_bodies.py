@@ -157,9 +157,9 @@ class EventName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Delivered events that were processed. Send exactly one of the fields.
+    """Acknowledges processed events. Send exactly one of the fields.
 
-    `position` means all delivered events up to that position.
+    `position` acknowledges all delivered events up to that position.
     """
 
     leases: _Leases | UnsetType = UNSET
@@ -205,7 +205,7 @@ class SentReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentKeepAlive(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The name of a running consumer, and how long the server waits before it responds."""
+    """A consumer's keep-alive request. The server holds the request open for `wait_ms`."""
 
     consumer: Text
     wait_ms: _Wait = 0

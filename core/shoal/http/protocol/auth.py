@@ -77,12 +77,11 @@ class Access:
     def confine(self, pattern: str | None, parameter: str = "stream_pattern") -> str | None:
         """Return the stream pattern that restricts a read of all streams to what the token grants.
 
-        If `pattern` is given, it is returned unchanged. Raises Forbidden if the token does not cover it; the error
-        message refers to the pattern by the name `parameter`.
-
-        If `pattern` is None, the result is the token pattern that covers all the token's other patterns, or None if
-        there is no such pattern. After None, the caller must restrict the query itself to `self.patterns`. Filtering
-        the results instead would leak information about other streams through the page cursor.
+        - If the client sent `pattern`, return it. If it matches streams outside the token, raise Forbidden with a
+          message that names the query parameter `parameter`.
+        - Otherwise, return the token's widest pattern, provided that it covers all the token's other patterns.
+        - Otherwise, return None. The caller must then pass `self.patterns` to the query. Filtering the results instead
+          would leak information about other streams through the page cursor.
         """
         if not self.patterns:
             return pattern
@@ -98,7 +97,7 @@ class Access:
         )
 
     def names_system(self, pattern: str | None) -> bool:
-        """Return whether `pattern` selects system streams (`$...`). For None, check the token's patterns instead."""
+        """Return whether `pattern` selects system streams (`$...`). If it is None, check the token's patterns."""
         return any(each.startswith("$") for each in (self.patterns if pattern is None else (pattern,)))
 
     def covering(self, prefix: str) -> str | None:
@@ -112,11 +111,10 @@ EVERYTHING: Final = Access()
 class Authenticator:
     """Decides which requests are allowed.
 
-    Until the first token is created, every request is allowed, unless `needs_tokens` is set because other machines can
-    reach the node. After the last token is revoked, every request is refused.
+    Until the first token is created, every request is allowed. The exception is a node that other machines can reach,
+    which sets `needs_tokens`. After the last token is revoked, every request is refused.
 
-    The tokens are reread only when a request arrives and the cache is older than `FRESH_S`, so an idle node does no
-    work.
+    Tokens are cached for `FRESH_S` and reloaded on demand, so an idle node does no work.
     """
 
     def __init__(
@@ -233,11 +231,10 @@ class Authenticator:
 
 
 def _within(pattern: str, own: str) -> bool:
-    """Return True if the pattern `own` is known to match every stream that `pattern` matches.
+    """Return True if the token's pattern `own` certainly matches every stream that `pattern` matches.
 
-    The test matches `own` against `pattern` as if `pattern` were a stream id. That would wrongly let a `?` (one
-    character) in `own` cover a `*` (many characters) in `pattern`. So if `own` contains `?` and `pattern` contains `*`,
-    the two patterns must be equal.
+    The check treats `pattern` as a literal stream id. A `?` (one character) in `own` could then wrongly match a `*`
+    (many characters) in `pattern`, so in that case the patterns must be equal.
     """
     if "?" in own and "*" in pattern:
         return pattern == own

@@ -1,9 +1,10 @@
 """Limits the number of connections and the time that clients may take, and rejects invalid HTTP.
 
-aiohttp itself only has a timeout for idle connections. This module adds that a request's head (request line and
-headers) may have at most `_HEAD_BYTES` and must arrive within the header timeout. That timeout starts with the head's
-first byte or, for the first request, when the connection opens. A client must also keep reading its response, unless
-the response is live (server-sent events). The timeout for request bodies is in `bodies`.
+aiohttp only has a timeout for idle connections. This module adds two rules (`bodies` has the timeout for bodies):
+
+- A request's head (request line and headers) must fit `_HEAD_BYTES` and arrive within the header timeout. The timeout
+  starts at the head's first byte, or on connect for the first request.
+- A client must keep reading its response, unless the response is live (server-sent events).
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 HISTORY: Final = "Shoal-History"
-"""The header that identifies the store history to which the positions in a request or response belong."""
+"""The header with the store's history id. The id changes on a restore or recovery, when positions may be reused."""
 CLIENT: Final = "Shoal-Client"
 """The header that carries the client's address in a forwarded request."""
 DEFAULT_PAGE: Final = 100
@@ -92,7 +92,7 @@ class ServedStreams(Streams, Protocol):
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
         """Like `tail`, but yields (events, head) pairs. The caller may clear each list of events.
 
-        `head` is the store's head position if the page reaches the head, and None otherwise.
+        `head` is the store's last position once the tail has caught up, and None until then.
         """
 
 
@@ -148,9 +148,9 @@ class ServedStore(Store, Protocol):
         """Wait until the event at `position` can be read here. Raises Timeout."""
 
     async def read_barrier(self, consistency: Consistency | None) -> None:
-        """Wait until this node has everything that a read with this consistency must return.
+        """Wait until this node is up to date enough to serve a read with the given consistency.
 
-        Afterwards, read with the consistency `local`. Raises NoLeader, Timeout.
+        The caller can then read with the consistency `local`. Raises NoLeader, Timeout.
         """
 
 
@@ -295,7 +295,7 @@ class ServedCluster(Protocol):
 class Diagnostics:
     """The process's recent log lines, disk wear and certificates.
 
-    `certificates` maps each use to a function that returns the current certificate as PEM.
+    `certificates` maps the purpose of each certificate to a function that returns its current PEM.
     """
 
     log: RecentLog = field(default_factory=RecentLog)

@@ -20,7 +20,7 @@ from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.pacing import LARGE_BYTES, LiveBudget
 
 HOLD_S: Final = 1.0
-"""How long unsent events are kept while the socket is full. A slow client causes at most one reread per period."""
+"""How long unsent events are kept while the socket is full. This also limits how often they are reread."""
 _JOINED_BYTES: Final = 32 * 1024
 
 

@@ -43,7 +43,7 @@ class Reservation:
 
 
 class ByteBudget:
-    """The memory budget for a server's large responses. While the budget is unused, a response of any size fits."""
+    """The memory budget for a server's large responses. One response may exceed it if no other is in memory."""
 
     def __init__(self, limits: Limits) -> None:
         self._whole = max(_BUDGET_PAGES * limits.page_bytes, 1)

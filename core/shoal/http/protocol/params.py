@@ -91,7 +91,7 @@ Text = Annotated[str, Meta(min_length=1, extra_json_schema=NO_NUL)]
 Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas.")]
 
 NO_EXACT_VERSION: Final = -3
-"""The only number from -4 to -1 that is not a valid expected version."""
+"""An invalid expected version. Its neighbours -1, -2 and -4 are valid special values."""
 
 
 class NoQuery(msgspec.Struct, frozen=True):

@@ -29,7 +29,7 @@ _UNSUPPORTED: Final = {
     "Content-Range": "partial updates are not supported; send the whole body",
     "Idempotency-Key": "it is not supported by this release; give each event an id to make retries safe",
 }
-"""Maps each unsupported header to advice for the client. A write refuses these unless its route declares them."""
+"""Maps headers to advice for the client. A write with such a header is refused unless its route supports it."""
 
 
 def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:

@@ -26,9 +26,9 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _explain_refusal(call: Call, body: bytes) -> None:
-    """Raise a clear error if the rule uses fields whose feature level is not yet confirmed.
+    """Raise a clear error if the alarm rule uses fields that need a feature level that is not yet active.
 
-    Without this check, the client would only see an older leader's error that the fields are unknown.
+    A leader on an older release would only report the fields as unknown.
     """
     if call.context.node.feature_level.status().confirmed < SEPARATE_ALARMS:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)

@@ -99,10 +99,10 @@ class DiscoveredNode(msgspec.Struct, frozen=True):
 class Cluster(msgspec.Struct, frozen=True):
     """The cluster, as the responding node sees it.
 
-    `met` lists discovered nodes that are not members. `removed` is true if this node is no longer a member. `status`
-    describes what is wrong with the node, or is empty. `conflict` describes an identity conflict and how to resolve it.
-    A conflict arises when a copied memory card gives two nodes the same identity, or when a node has moved to different
-    hardware.
+    - `met`: the discovered nodes that are not members.
+    - `removed`: true if this node is no longer a member.
+    - `status`: what is wrong with the node; empty if nothing is.
+    - `conflict`: an identity conflict and its remedy. The cause is a cloned memory card or a move to other hardware.
     """
 
     cluster_id: str

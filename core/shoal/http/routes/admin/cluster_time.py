@@ -31,9 +31,14 @@ class SetTimeRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class TimeOnBoard(msgspec.Struct, frozen=True):
     """A node's current time and its source. If the node does not respond, all fields but `id` are null.
 
-    `source` is `ntp` (the node's clock is synchronised), `peer` (received from the node `known_by`), `told` (set by a
-    person), `held` (the clock was synchronised earlier), `rtc` (a hardware clock) or `unknown`. `ahead_ms` is how far
-    the node is ahead of the responding node.
+    `ahead_ms` is how far the node is ahead of the responding node. `source` is one of:
+
+    - `ntp`: the node's clock is synchronised.
+    - `held`: the clock was synchronised earlier.
+    - `peer`: the time came from the node named in `known_by`.
+    - `told`: a person set the time.
+    - `rtc`: the time came from a hardware clock.
+    - `unknown`.
     """
 
     id: str

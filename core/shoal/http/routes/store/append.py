@@ -290,7 +290,7 @@ def _read_writes(raw: bytes, content_type: str | None, limits: Limits) -> _Write
 
 
 def _refuse_oversized(raw: bytes, shape: Any, limits: Limits) -> None:
-    """Raise BodyTooLarge for an oversized event, without the full validation, which takes ten times as long."""
+    """Raise BodyTooLarge if an event is too large. This check is ten times faster than the full validation."""
     try:
         sent = msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):

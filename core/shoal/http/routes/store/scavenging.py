@@ -27,16 +27,16 @@ _Before = Annotated[
 EVENTS_AT_ONCE: Final = 100_000
 """The maximum number of events that one request removes from many streams, so that the request does not time out."""
 HIDDEN: Final = "(subscriptions that the token may not use)"
-"""The placeholder in `held_by` for subscriptions that the token may not use. It still shows why events were kept."""
+"""Replaces the names of subscriptions that the token may not use in `held_by`, the list of what blocks a removal."""
 
 
 class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Selects the oldest events of a stream for removal.
+    """Selects the oldest events of a stream for removal. An event must meet all the conditions given.
 
-    `before_version` and `before` remove the events before a version or a time. `keep_versions` removes all but that
-    many of the newest events. If several of these are given, an event is removed only if it meets all of them. The last
-    event of a stream is never removed. Unless `require_snapshot` is false, a snapshot must cover the removed events.
-    With a `limit`, only that many events are removed, and the response says how many are `left`.
+    - `before_version`, `before`: remove the events before this version or time.
+    - `keep_versions`: keep this many of the newest events. The last event is always kept.
+    - `require_snapshot`: unless false, remove only events that a snapshot covers.
+    - `limit`: remove at most this many events. `left` in the response counts the rest.
     """
 
     before_version: Version | None = None

@@ -84,10 +84,10 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Folding(ReadQuery, frozen=True, kw_only=True):
-    """Folds the stream's events, up to the version `at`, into one state.
+    """Folds the stream's events into one state. `at` is the last version to include.
 
-    The oldest event is folded first, or the newest if `fold` is `right`. With `finalize`, tagged values such as
-    `{"$sum": 5}` become plain values. Sums are exact, unless `exact` is false: then they are sums of doubles.
+    Events are folded oldest first, or newest first with `fold=right`. With `finalize`, tagged values such as `{"$sum":
+    5}` become plain values. Sums are exact by default, and use doubles with `exact=false`.
     """
 
     finalize: bool = True
@@ -209,9 +209,9 @@ async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsP
 
 
 def _listed(call: Call, query: StreamListing) -> str | None:
-    """Return the pattern for a listing, narrowed to the token's streams if a single pattern suffices.
+    """Return the stream pattern for a listing. Raises Forbidden.
 
-    Raises Forbidden.
+    The result is limited to the token's streams, or is None if no single pattern can express that limit.
     """
     covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
     return covering or call.access.confine(query.pattern, "pattern")
