@@ -1,7 +1,7 @@
-"""Sums, counts and statistics over the data of many events, computed without folding them.
+"""Computes sums, counts and statistics directly from the data of many events.
 
-An item is anything that the aggregator can fold (`shoal.base.tagged.fields_of`). Integers of any size stay exact,
-because they are never converted to floats.
+An item is an event or a mapping (see `shoal.base.tagged.fields_of`). Integers of any size stay exact, because they are
+never converted to floats.
 """
 
 from __future__ import annotations

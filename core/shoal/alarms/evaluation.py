@@ -9,23 +9,23 @@ from typing import Final, NamedTuple
 MAX_FIRING: Final = 100
 """The maximum number of subjects (streams, nodes or subscriptions) for which one alarm fires at a time.
 
-Further subjects are reported in one combined notification, and fire individually when room becomes free.
+Further subjects share one combined notification until the number drops below this limit.
 """
 MAX_SUBJECTS: Final = 10_000
 CALM_MS: Final = (0, 60_000, 300_000, 1_800_000)
-"""How long the condition must be false before the alarm stops firing, after its first, second, ... firing.
+"""How long the condition must stay false before the alarm stops firing. The time grows with each firing.
 
-A single incident therefore ends at once, while a value that hovers around the threshold keeps the alarm firing.
+The first incident ends at once, but a value that hovers around the threshold keeps the alarm firing.
 """
 FORGET_MS: Final = 3_600_000
 """When a condition has been false for this long, the count of firings is reset."""
 SETTLE_MS: Final = 2_000
-"""How long an alarm waits for further events before it counts an event's age towards `for_ms`.
+"""How long to wait for newer events before an event's age counts as time for which the condition has held.
 
-The wait is needed because an old event may be part of a backlog whose newer events are about to arrive.
+An old event may be the start of a backlog, and the rest of the backlog may show that the condition has ended.
 """
 OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
-"""The pause before the first, second, ... notification about the subjects that exceed `MAX_FIRING`."""
+"""The growing pauses between notifications about the subjects that exceed `MAX_FIRING`."""
 NAMED_SUBJECTS: Final = 5
 NAME_CHARACTERS: Final = 80
 
@@ -33,9 +33,9 @@ NAME_CHARACTERS: Final = 80
 class Observation(NamedTuple):
     """Whether an alarm's condition holds for one subject, which is a stream, a node or a subscription.
 
-    `version` is set for a silent stream: the next leader compares it with the stream's version to see whether the
-    silence has ended. Two fields apply only to an observation made from an event. `age_ms` is the event's age at
-    `at_ms`, and `held_ms` is how long the condition had already held when the event happened.
+    - `version`: the version of a silent stream. A higher version tells the next leader that the silence has ended.
+    - `age_ms`: the age of the observed event, if any, at the time `at_ms`.
+    - `held_ms`: how long the condition had already held when that event happened.
     """
 
     subject: str
@@ -56,7 +56,7 @@ class _Subject:
 
 
 class Overflow:
-    """The subjects that are due to fire but exceed the limit `MAX_FIRING`.
+    """Tracks the subjects that cannot fire because `MAX_FIRING` other subjects are already firing.
 
     `announced` is how many such subjects the last notification reported.
     """
@@ -103,9 +103,12 @@ class Overflow:
 class Evaluator:
     """Decides for each subject of one alarm when the alarm starts and stops firing.
 
-    The last three arguments restore state that was stored before a restart or a leader change. `firing` lists the
-    subjects that fire. `waiting_since_ms` maps each subject that is waiting out `for_ms` to the start of its wait.
-    `overflow` is the number of subjects that exceeded `MAX_FIRING`.
+    A subject fires once its condition has held for `for_ms`. The other arguments restore the state after a restart or a
+    leader change:
+
+    - `firing`: the subjects that are firing.
+    - `waiting_since_ms`: when the condition began to hold, for each subject that is not firing yet.
+    - `overflow`: the number of subjects that exceeded `MAX_FIRING`.
     """
 
     def __init__(
@@ -159,16 +162,16 @@ class Evaluator:
         subject.latest = observation
         if observation.holds:
             subject.since_ms = min(subject.since_ms, observation.at_ms - (observation.held_ms or 0))
-            # With a `for_ms` wait, do not fire yet: events that are still unread may interrupt the wait.
+            # If `for_ms` is set, do not fire yet: unread events may show that the condition has ended.
             if not self._for_ms:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
             del self._subjects[observation.subject]
 
     def move_wait(self, name: str, held_ms: int) -> None:
-        """Correct how long the condition had held when subject `name` was last observed.
+        """Set how long the condition had held at the last observation of the subject `name`.
 
-        This is needed when an older event arrives out of order and changes the start of the `for_ms` wait.
+        An event that arrives out of order can change the time at which the condition began.
         """
         self._restored.pop(name, None)
         subject = self._subjects.get(name)
@@ -177,7 +180,7 @@ class Evaluator:
             subject.since_ms = subject.latest.at_ms - held_ms
 
     def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
-        """Move the start of a subject's `for_ms` wait back to `since_ms`.
+        """Record that the condition has held for the subject `name` since the earlier time `since_ms`.
 
         Does nothing if the condition has been false at any time since `first_check_ms`.
         """
@@ -190,7 +193,7 @@ class Evaluator:
 
         `holds` is true if the subject started firing, and false if it stopped.
         """
-        # Drop a restored wait if its subject is not observed for a long time, such as a removed member.
+        # Drop the restored start times of subjects that are no longer observed, such as removed members.
         self._restored = {
             name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS
         }

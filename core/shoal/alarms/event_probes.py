@@ -31,18 +31,21 @@ FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
 """The maximum number of past events that a probe reads, whether from the whole store or from one stream."""
 SEARCHED_EVENTS: Final = 1_000
-"""How many events a probe searches backward for a stream's latest value.
+"""How many of a stream's newest events a probe searches to find the latest value of the field.
 
-The limit is `REPLAYED_EVENTS` for a stream that is named in the alarm's rule or stored state.
+If the alarm's rule or stored state names the stream, the higher limit `REPLAYED_EVENTS` applies instead.
 """
 READ_COST: Final = 10
-"""A read costs about as much as decoding this many events."""
+"""The fixed cost of one read from the store. The unit is the cost of decoding one event."""
 SCAN_COST: Final = 5_000
 """The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
 PAUSE_FACTOR: Final = 20
 """After checking its streams, a silence probe pauses for this multiple of the time that the check took."""
 LATE_WARNING_MS: Final = 600_000
-"""Warn if a stream receives only outdated readings for this long: the device's clock was probably reset."""
+"""Warn if all new readings of a stream are older than its latest reading for this long.
+
+The device's clock was probably reset.
+"""
 RESTART_REPORTS: Final = frozenset(
     f"device.{name}"
     for name in (
@@ -74,7 +77,8 @@ class _EventProbe(Probe[C]):
     async def _now(self) -> WallReading:
         """Return the current time, for computing the ages of events.
 
-        If the clock is not set during the first poll, the result is no earlier than the store's newest event.
+        The clock may not be set yet during the first poll. In that case, return the arrival time of the store's newest
+        event if that is later than the clock's time.
         """
         now = self._clock.wall()
         if now.quality != "unknown" or self._started:
@@ -88,10 +92,10 @@ class _EventProbe(Probe[C]):
     async def _read_backward(
         self, stream_id: str, start: int | None, take: Callable[[Event], int | None], known: int = NO_STREAM
     ) -> None:
-        """Call `take` for each matching event of a stream, backward from version `start` or from the end.
+        """Read a stream backward, and call `take` for each matching event.
 
-        `take` returns the earliest event time that it still needs, or None to stop the read. Events at or before
-        version `known` are skipped.
+        The read starts at version `start`, or at the end of the stream, and stops before it reaches version `known`.
+        `take` returns the timestamp back to which the read must continue, or None to stop the read.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0
@@ -145,7 +149,10 @@ class _EventProbe(Probe[C]):
 
 @dataclass(slots=True)
 class _Silence:
-    """At `seen_ms`, the latest event of a stream was `age_ms` old. The stream was read up to `version`."""
+    """Tracks how long a stream has been silent.
+
+    The stream's latest event was `age_ms` old at the time `seen_ms`. The stream has been read up to `version`.
+    """
 
     seen_ms: int
     age_ms: int = 0
@@ -176,9 +183,9 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Map the stream pattern to the time since which it has matched no stream, if it matches none.
+        """Return `{pattern: start time}` while the stream pattern matches no stream, and otherwise `{}`.
 
-        The silence of an existing stream need not be stored, because it can be computed from the stream's events.
+        Existing streams are omitted, because the start of their silence can be computed from their events.
         """
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
@@ -242,7 +249,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # If the alarm fired before a restart, only a new event may end it, whatever the clock says.
+                # If the alarm fired before a restart, it keeps firing until a new event arrives, even if the clock has
+                # changed.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._observe_now(stream_id, "gets events again", holds=False)
@@ -299,9 +307,9 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._has_events = False
         self._stream_with_value: str | None = None
         self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
-        """Map each stream whose latest value cannot be compared to ((time, position), value)."""
+        """Map each stream whose latest value has the wrong type for the condition to ((time, position), value)."""
         self._late_ms: dict[str, tuple[int, int]] = {}
-        """Map each stream that is receiving only outdated readings to the arrival times of the first and last."""
+        """For each stream whose new readings are all out of order, when the first and the last of them arrived."""
         self._deletes: int | None = None
 
     async def poll(self) -> None:
@@ -314,7 +322,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self.warning = self._warning()
 
     async def _forget_deleted_streams(self) -> None:
-        self._timelines.clear()  # a deleted stream may exist again; timelines are rebuilt on demand
+        self._timelines.clear()  # a deleted stream may have been recreated; timelines are rebuilt on demand
         followed = {*self.evaluator.holding, *self._unreadable, *self._late_ms, self._stream_with_value}
         for stream_id in filter(None, followed):
             if not await self._store.streams.exists(stream_id, consistency="local"):
@@ -340,7 +348,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._scan_after = page.next
 
     async def _read_new_events(self) -> None:
-        """Evaluate the events after `position` in batches. An append stays in one batch unless it is very large."""
+        """Evaluate the events after `position` in batches. Only a very large append is split across batches."""
         head, after = self._store.head, self.position
         batch: list[tuple[Event, Value]] = []
         while after < head:
@@ -356,8 +364,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
         if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # If the rule has a `for_ms` wait, keep a backlog in one batch even across appends, because any reading in the
-        # backlog can interrupt the wait. The backlog ends with a reading that arrived without delay.
+        # A backlog is a run of delayed readings that ends with an undelayed reading. If the rule has `for_ms`, keep a
+        # backlog in one batch, because any of its readings may show that the condition was interrupted.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _take_batch(self, batch: list[tuple[Event, Value]]) -> None:

@@ -1,4 +1,4 @@
-"""A cache of the event fields that a store's value alarms compare, so that each event is decoded only once."""
+"""Caches the event fields that alarms check, so that each event is decoded only once for all alarms."""
 
 from __future__ import annotations
 
@@ -50,5 +50,6 @@ class FieldCache:
 
 def _small(value: Any) -> Value:
     if isinstance(value, str):
-        return value[: TEXT_CHARACTERS + 1]  # one extra character, so that a cut text never matches `equals`
+        # Keep one extra character, so that a truncated string never equals the rule's string.
+        return value[: TEXT_CHARACTERS + 1]
     return value if isinstance(value, int | float) else ()

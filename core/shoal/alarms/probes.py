@@ -57,13 +57,16 @@ class Probe(ABC, Generic[C]):
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Map each subject that is waiting out `for_ms` to the start of its wait, to be stored for the next leader."""
+        """Map each subject that meets the condition but does not fire yet to the time when the condition began.
+
+        The result is stored for the next leader.
+        """
         return self.evaluator.waiting_since_ms
 
     def backdate(self, first_check_ms: int) -> None:
-        """Recompute the start of each stored `for_ms` wait, now that the wall clock has been set.
+        """Recompute from the stored timestamps when each subject's condition began. Called once the clock is set.
 
-        Only waits that began before `first_check_ms` are changed.
+        This affects only conditions that have held since the alarm's first check, at `first_check_ms`.
         """
         for name, since_ms in self._stored_waits().items():
             self.evaluator.backdate(name, since_ms, first_check_ms)
@@ -131,5 +134,6 @@ class LagProbe(Probe[LagCondition]):
         else:
             self.warning = None
             counted, above = stats.lag - stats.uncounted, self._condition.above
-            if counted > above or stats.lag <= above:  # otherwise the count is too incomplete to decide yet
+            # The lag is only partly counted. Report it only if the uncounted events cannot change the result.
+            if counted > above or stats.lag <= above:
                 self._observe_now(name, f"is {counted:,} events behind", holds=counted > above)

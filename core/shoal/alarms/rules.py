@@ -40,7 +40,10 @@ class SilentCondition(_Condition, frozen=True, tag="silent"):
 
 
 class ValueCondition(_Condition, frozen=True, tag="value"):
-    """A stream's latest value of `field` is greater than `above`, less than `below`, or equal to `equals`."""
+    """The condition that the latest value of `field` in a stream passes a comparison.
+
+    The value must be greater than `above`, less than `below`, or equal to `equals`.
+    """
 
     field: str
     stream: str | None = None
@@ -50,7 +53,7 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
     equals: Annotated[str, Meta(max_length=TEXT_CHARACTERS)] | None = None
 
     def compare(self, value: Any) -> tuple[bool, str] | None:
-        """Return whether `value` meets the condition and a description of it, or None if it cannot be compared."""
+        """Return the pair (condition is met, description of `value`), or None if `value` cannot be compared."""
         number = number_in(value)
         if self.equals is not None:
             if not isinstance(value, str | int | float):
@@ -152,7 +155,7 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
 
 
 def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
-    """Return the URLs in `former_targets` that equal `hidden` once their secrets are hidden.
+    """Return the full URLs in `former_targets` that the redacted URL `hidden` stands for.
 
     Raises ValueError unless exactly `count` URLs match, because it would be unclear which targets to keep.
     """

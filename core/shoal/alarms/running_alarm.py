@@ -31,11 +31,11 @@ from shoal.errors import NotFound, ShoalError
 from shoal.types import timestamp
 
 FIRST_CHECK_S: Final = 2.0
-"""How long a request that sets an alarm waits for the alarm's first check before it responds."""
+"""How long a request to create or replace an alarm waits for the alarm's first check."""
 UNSTORED_WAIT_MS: Final = 60_000
-"""How long a condition must hold before the start of its `for_ms` wait is stored.
+"""How long a condition must hold before its start time is stored, so that short spikes cause no writes.
 
-The delay is capped at a tenth of `for_ms`. It keeps short spikes from causing writes.
+A tenth of the rule's `for_ms` is used instead if that is shorter.
 """
 
 _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
@@ -167,7 +167,7 @@ class RunningAlarm:
         pending: dict[str, int] = {}
         for subject, since_ms in self._probe.waiting_since_ms.items():
             since_us = now_us - (now_ms - since_ms) * 1_000
-            # Keep the stored start of a wait unless an interruption or a clock change has moved the start.
+            # Keep the stored start time, unless the condition was interrupted or the clock has jumped.
             if subject in stored and (
                 self._awaits_clock or abs(stored[subject] - since_us) <= (least_ms + 1_000) * 1_000
             ):

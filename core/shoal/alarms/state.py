@@ -27,7 +27,7 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """When and why an alarm began to fire for a subject. For `version`, see `Observation`."""
+    """When and why an alarm began to fire for a subject. `version` is the stream's version if it is silent."""
 
     since: str
     message: str
@@ -35,12 +35,14 @@ class Incident(msgspec.Struct, frozen=True):
 
 
 class AlarmState(msgspec.Struct, omit_defaults=True):
-    """The stored state of one alarm. Events up to `position` have been evaluated.
+    """The stored state of one alarm.
 
-    `waiting[i]` is the number of notices at the end of `outbox` that the rule's target i has not received yet.
-    `pending` maps each subject that is waiting out `for_ms` to the start of its wait, in microseconds since 1970.
-    `overflow` is how many subjects exceeded `MAX_FIRING` according to the last notification. `pending` and `overflow`
-    are stored only at feature level 3 or higher.
+    - `position`: the position of the last event that was evaluated.
+    - `waiting[i]`: how many of the newest notices in `outbox` have not been delivered to target i.
+    - `pending`: when the condition began (microseconds since 1970), for each subject that is not firing yet.
+    - `overflow`: how many subjects exceeded `MAX_FIRING`, as reported in the last notification.
+
+    `pending` and `overflow` are stored only at feature level 3 or higher.
     """
 
     rule: AlarmRule
@@ -78,8 +80,8 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     def with_rule(self, rule: AlarmRule) -> AlarmState:
         """Return a copy of this state that uses `rule`. Targets that are in both rules keep their queued notices."""
         before = dict(zip(self.rule.notify, self.waiting, strict=True))
-        # Match targets without their secrets, so that a target keeps its queue when its password is corrected or is
-        # entered again after a restore.
+        # Ignore secrets when comparing target URLs. A target then keeps its queue if its password is corrected, or is
+        # re-entered after a restore from backup.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
         waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
         return AlarmState(

@@ -11,9 +11,9 @@ from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
 PROMPT_US: Final = 1_000
-"""An event counts as undelayed if it arrives less than this long after its timestamp.
+"""An event that arrives within this time after its timestamp is treated as having no delay.
 
-The tolerance is needed because appends in one log entry share a timestamp, but arrive a microsecond apart.
+All appends in one log entry share a timestamp, but their arrival times are one microsecond apart.
 """
 MAX_DELAY_US: Final = 86_400_000_000
 """The longest plausible delay between a reading and its arrival.
@@ -69,7 +69,10 @@ class Timeline:
         return 0 if self.since_us is None else max(0, until_us - self.since_us) // 1_000
 
     def add(self, reading: Reading) -> bool:
-        """Add a reading, and return whether it is the latest so far. An older reading can only change `since_us`."""
+        """Add a reading, and return whether it has the latest timestamp so far.
+
+        A reading that arrives out of order can still change `since_us`.
+        """
         is_latest = self.latest is None or reading > self.latest
         if is_latest:
             self.latest = reading

@@ -55,7 +55,10 @@ class SystemClock:
         self._quality_until_ms = -1
 
     def monotonic_ms(self) -> int:
-        """Return the milliseconds since boot. Time in suspend counts, so that it does not look like a clock jump."""
+        """Return the milliseconds since boot, including time spent suspended.
+
+        Without that time, a suspend would look like a jump of the wall clock.
+        """
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
     def epoch_ms(self) -> int:

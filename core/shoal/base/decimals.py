@@ -39,7 +39,7 @@ def read_number(text: str) -> float | Decimal:
 
 
 def as_double(written: Decimal) -> float | Decimal:
-    """Convert `written` to a float if that loses no digits. Otherwise return it unchanged."""
+    """Convert a Decimal to a float if that loses no digits. Otherwise return the Decimal."""
     number = float(written)
     return number if Decimal(repr(number)) == written else written
 
@@ -48,7 +48,7 @@ _decode_exactly = msgspec.json.Decoder(float_hook=read_number).decode
 
 
 def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> int | float | Decimal:
-    """Add two values of `field` in decimal arithmetic, so that 0.1 + 0.2 is 0.3. Raises InvalidRequest."""
+    """Add two numbers in decimal arithmetic, so that 0.1 + 0.2 is 0.3. Raises InvalidRequest naming `field`."""
     if isinstance(left, int) and isinstance(right, int):
         return left + right
     try:

@@ -1,7 +1,7 @@
-"""Fork safety. A child inherits its parent's objects and open files, but not the parent's other threads.
+"""Notifies objects of a fork. A child process inherits objects and open files, but no other threads.
 
-Objects that a child must not use register with `own`. After a fork, they are notified in the child before any other
-code runs.
+An object that a child must not use is registered with the function `own`. After a fork, the object's `inherited` method
+is called in the child before any other code runs.
 """
 
 from __future__ import annotations

@@ -44,11 +44,11 @@ def read_tag(value: Any) -> Any:
 
 
 def fields_of(item: Any, *, exact: bool = False) -> Mapping[str, Any] | None:
-    """Return the mapping of fields to aggregate for an event or a mapping.
+    """Return the fields of `item` that are to be aggregated.
 
-    For an event, this is its `data`. For a mapping, it is the nested mapping under the key "data" if there is one, and
-    otherwise the mapping itself. Returns None for anything else, such as an event whose data is not a mapping. With
-    `exact`, an event's numbers keep all their digits.
+    - For an event, return its `data`. With `exact`, numbers keep all their digits.
+    - For a mapping, return `item["data"]` if that is a mapping too, and otherwise `item` itself.
+    - For anything else, including an event whose data is not a mapping, return None.
     """
     if isinstance(item, Mapping):
         inner = item.get("data")

@@ -12,7 +12,7 @@ _UNSAFE_IN_JSON: Final = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|
 
 
 def escape_controls(text: str) -> str:
-    r"""The text with control characters written as Python escapes them, such as `\n` or `\x1b`."""
+    r"""Replace each control character with its Python escape sequence, such as `\n` or `\x1b`."""
     return _UNSAFE.sub(lambda found: repr(found[0])[1:-1], text)
 
 

@@ -44,7 +44,7 @@ def wildcard_to_regex(pattern: str) -> str:
 def overlap(one: str, other: str, never_first: str = "") -> bool:
     """Return whether some text matches both patterns.
 
-    Texts that begin with the character `never_first` are not considered. The patterns must not begin with it either.
+    `never_first` is a character with which the text must not begin. Neither pattern may begin with that character.
     """
     if "*" in one and "*" in other:
         # Only the prefixes and suffixes can conflict, because a star can match the middle of the other pattern.

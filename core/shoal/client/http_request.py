@@ -37,8 +37,8 @@ _OTHER_HOST = frozenset({62, 64})
 class Outgoing(NamedTuple):
     """A request to a node. `path` is already percent-encoded.
 
-    Event positions are valid only within one history of a store, and `history` is the id of that history. It is "" if
-    the request contains no positions or the id is unknown.
+    `history` is the store's history id, which the node checks because event positions are valid in only one history.
+    The id is "" if it is unknown or the request contains no positions.
     """
 
     method: str

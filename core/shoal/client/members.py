@@ -139,10 +139,9 @@ def is_node_url(url: str) -> bool:
 
 
 def is_usable_url(url: str, reported_by: str) -> bool:
-    """Return whether this client can use `url`, a member's URL that the node at `reported_by` has reported.
+    """Return whether this client can use a member's `url`, which it learned from the node at `reported_by`.
 
-    A member that listens only on loopback has a URL with 127.0.0.1. The client can use that URL only if it also reaches
-    the reporting node on loopback.
+    A loopback URL is usable only if `reported_by` is a loopback URL too.
     """
     if not is_node_url(url):
         return False

@@ -47,11 +47,14 @@ class NodePool:
         *,
         leader_first: bool = False,
     ) -> Endpoint:
-        """Choose the node for the next attempt, in round-robin order among the available nodes.
+        """Choose the node for the next attempt, in round-robin order.
 
-        With `leader_first`, an available leader is preferred. A node in `tried` is chosen only if every available node
-        has been tried. A node in `busy` is chosen only if all nodes are busy. If no node is available, the node whose
-        backoff ends first is chosen.
+        The preferences, strongest first, are:
+
+        - A node that is not in `busy`.
+        - A node that is not in backoff. If all are in backoff, the node whose backoff ends first.
+        - A node that is not in `tried`.
+        - The leader, if `leader_first` is set.
         """
         rotated = self._nodes[self._turn :] + self._nodes[: self._turn]
         rotated = [node for node in rotated if node not in busy] or rotated

@@ -92,11 +92,11 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
 
 
 def _decided(error: ShoalError) -> bool:
-    """Return whether `error` proves that no earlier attempt was applied or can still be applied.
+    """Return whether `error` proves that all earlier attempts of the write have failed for good.
 
-    A version conflict proves this only if the stream is already past the expected version. NO_STREAM, STREAM_EXISTS or
-    a version that the stream has not reached may still match later. A failed append condition proves nothing, because
-    the events that violate it may be deleted later.
+    A version conflict proves this only if the stream is already past the expected version number. Any other
+    expectation, such as NO_STREAM or STREAM_EXISTS, may still be met later. A failed append condition proves nothing,
+    because the events that violate it may be deleted later.
     """
     if isinstance(error, WrongExpectedVersion):
         return 0 <= error.expected < error.actual

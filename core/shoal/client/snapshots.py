@@ -61,7 +61,10 @@ class RemoteSnapshots(Snapshots):
     async def _one_by_one(
         self, stream_id: str, versions: Sequence[int], consistency: Consistency | None
     ) -> builtins.list[Snapshot]:
-        """Load the snapshots one per request, for a list too large for one response. Skip those deleted meanwhile."""
+        """Load each snapshot with its own request, skipping any that have been deleted.
+
+        This is used when the snapshots do not fit into one response.
+        """
         found = []
         for version in versions:
             with suppress(NotFound):

@@ -35,9 +35,9 @@ from shoal.types import (
 )
 
 PULL_SLICE_MS = 1_000
-"""The longest time that one request waits for events if there are several nodes.
+"""The maximum duration of one long poll if there are several nodes.
 
-A node that takes longer to respond has probably failed. `pull` splits a longer wait into several requests.
+`pull` splits a longer wait into several requests, so that it notices a failed node early.
 """
 
 FIRST_KEEP_ALIVE_MS = 1_000
@@ -101,7 +101,7 @@ class RemoteSubscriptions(Subscriptions):
     async def _keep_alive(self, name: str, consumer: str) -> None:
         """Keep a long poll open while the consumer runs, so that the node notices at once when this process exits.
 
-        The first poll is short, to learn quickly whether another consumer is active and this consumer must wait.
+        The first poll is short, so that this consumer quickly learns whether it must wait for another consumer.
         """
         logged, wait_ms = consumer, FIRST_KEEP_ALIVE_MS
         while True:
@@ -179,7 +179,8 @@ class RemoteSubscriptions(Subscriptions):
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
         except NotFound as error:
-            # An unknown outcome suggests that an earlier attempt deleted the subscription but lost its response.
+            # If the outcome is unknown, an earlier attempt probably deleted the subscription, and the response was
+            # lost.
             if error.outcome != "unknown":
                 raise
 
@@ -220,9 +221,9 @@ class RemoteSubscriptions(Subscriptions):
                 return events
 
     async def _pull_alone(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
-        """Pull events, and retry once if an earlier attempt of the same pull is still open on the node.
+        """Pull events. If the node is still serving an earlier attempt of this pull, wait and retry once.
 
-        An attempt stays open if its connection was lost. The retry waits until the open attempt has expired.
+        This happens when the earlier attempt lost its connection. The wait lasts until that attempt has expired.
         """
         try:
             return await self._pull(name, fields)
@@ -348,12 +349,12 @@ class RemoteSubscriptions(Subscriptions):
 
 
 def _definition(kind: Any, selector: Any) -> Definition:
-    """Normalise a subscription's definition to the form that every release and feature level stores."""
+    """Build a subscription's definition in a normal form that is the same for nodes of every release."""
     return round_numbers(make_definition(kind, selector, None, BOUNDLESS))
 
 
 def _is_place(start: Beginning | int | None) -> bool:
-    """Return whether `start` is a position other than 0, and so is valid in only one history of the store."""
+    """Return whether `start` is a position above 0. Such a position is valid in only one history of the store."""
     return isinstance(start, int) and start > 0
 
 

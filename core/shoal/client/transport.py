@@ -42,14 +42,13 @@ class Options(msgspec.Struct, frozen=True):
 
 
 class Request(NamedTuple):
-    """An API request. `path` is percent-encoded, and is relative to the store's URL unless `of_node` is set.
+    """An API request.
 
-    With `of_node`, `path` is relative to the node's URL. `wait_ms` is how long a node may wait for events before it
-    responds, in addition to the usual timeouts.
-
-    Positions and leases are valid in only one history of a store, so requests that contain them carry the history's id.
-    Reads always carry the id, and a write carries it if `needs_history` is set. `history` is an id that the caller
-    supplies explicitly.
+    - `path` is percent-encoded. It is relative to the store's URL, or to the node's URL if `of_node` is set.
+    - `wait_ms` is how long the node may wait for events. It is added to the usual timeouts.
+    - `needs_history` makes a write carry the store's history id, as every read does. Set it if the write contains
+      positions or leases, which are valid in only one history.
+    - `history` is a history id that the caller supplies explicitly.
     """
 
     method: str
@@ -133,7 +132,7 @@ class HttpTransport:
             leader_first=needs_leader,
         )
         if request.wait_ms:
-            reply = await attempts.run()  # long polls skip the limit: a consumer has one at a time
+            reply = await attempts.run()  # long polls take no slot, because each consumer has only one open
         else:
             async with self._slot():
                 reply = await attempts.run()
@@ -243,14 +242,15 @@ class _Attempt(NamedTuple):
 
 
 class _Attempts:
-    """Runs the attempts of one call, on one node or on several.
+    """Runs the attempts of one call, and returns the first successful response.
 
-    `send` sends the request to a node, `on_failure` is called when a node fails, and `closed` returns whether the
-    client was closed.
+    If a node has not responded after `attempt_ms`, the request is also sent to another node, unless the request must
+    not be executed twice (see `Effect`).
 
-    If a node has not responded after `attempt_ms`, the request is also sent to another node, unless `effect` forbids
-    executing it twice. The first successful response is returned. `wait_ms` is how long a node may wait for events
-    before it responds, in addition to the usual timeouts.
+    - `send` sends the request to a node.
+    - `on_failure` is called when a node fails.
+    - `closed` returns whether the client was closed.
+    - `wait_ms` is how long a node may wait for events. It is added to the usual timeouts.
     """
 
     def __init__(

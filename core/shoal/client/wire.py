@@ -276,7 +276,7 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
     if event.tags is not None:
         fields["tags"] = event.tags
     if event.occurred_us is not None:
-        # Send a time near 1970 as text, because the node refuses small numbers as probably being in the wrong unit.
+        # Send a time near 1970 as a string. The node refuses small numbers, because they usually have the wrong unit.
         small = abs(event.occurred_us) < YEAR_US
         fields["occurred_at"] = timestamp(event.occurred_us) if small else event.occurred_us
     return fields

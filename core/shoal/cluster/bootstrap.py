@@ -57,8 +57,8 @@ class Candidate(msgspec.Struct, frozen=True):
 class Bootstrap:
     """One node's bootstrap state.
 
-    `expect` is the size of the new cluster, and `granted` is the promise that this node saved before a restart, if any.
-    `granted` is ignored if the node made that promise with a different data directory (incarnation).
+    `expect` is the size of the new cluster. `granted` is the promise that this node saved before a restart, if any. A
+    promise that was made with a different data directory is ignored.
     """
 
     def __init__(self, own: Candidate, expect: int, granted: Promise | None = None) -> None:
@@ -74,9 +74,9 @@ class Bootstrap:
 
     @property
     def begun(self) -> tuple[Member, ...] | None:
-        """The members of the new cluster once the decision to start it is durable, and None before that.
+        """The members of the new cluster, or None until this node has durably recorded that the cluster starts.
 
-        When this is set, the caller writes the first configuration into the empty journal.
+        Once the members are available, the caller writes the first configuration into the empty journal.
         """
         promise = self._promise
         return promise.members if promise is not None and promise.begun and self.to_save is None else None

@@ -365,7 +365,8 @@ class ClusterNode:
             self.watch.tick()
             self.stale_members.tick()
             if self.members.configuration.members:
-                self._bootstrap.stop()  # another member may have replicated the first configuration here
+                # Bootstrap is over, even if the configuration came from another member.
+                self._bootstrap.stop()
             self._bootstrap.tick()
             if (leader := self._driver.leader) is not None and self._driver.core.rebuilding:
                 self._copies.fetch(leader)

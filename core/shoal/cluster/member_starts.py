@@ -26,7 +26,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class KnownProcess(msgspec.Struct, frozen=True):
-    """The most recent process of a member that this node accepted, with hashes that identify its hardware."""
+    """The last process of a member that was allowed to connect, and hashes that identify its hardware."""
 
     node_id: str
     incarnation: bytes
@@ -36,10 +36,12 @@ class KnownProcess(msgspec.Struct, frozen=True):
 
 
 class StartsRecord(msgspec.Struct, frozen=True):
-    """The content of `MEMBER_STARTS_FILE`. `lives` lists the latest process of each member.
+    """The content of `MEMBER_STARTS_FILE`.
 
-    `starts` lists this node's recent starts. `forgot` is set if this node has lost log entries that it had
-    acknowledged. `accepted` lists the hashes of the hardware that an operator has approved for this node.
+    - `forgot`: whether this node has lost log entries that it had acknowledged.
+    - `lives`: the latest process of each member.
+    - `starts`: this node's recent starts.
+    - `accepted`: hashes of the hardware that an operator has approved for this node.
     """
 
     format: int = _FORMAT

@@ -156,9 +156,10 @@ class Membership:
         return None
 
     def on_hello(self, seen: PeerSeen) -> bool:
-        """Record a node that has connected. Return False if too many nodes are known or its key is superseded.
+        """Record a node that has connected, and return whether it was recorded.
 
-        A removed node may be added again with its old key, unless another node now uses its node id.
+        The node is not recorded if too many nodes are known, or if its key is retired and its node id is in use. A
+        removed node whose id is still free can therefore be added again with its old key.
         """
         node_id = seen.hello.node_id
         if is_retired(self.configuration, seen.key_hash) and self._has_better_key(node_id):
@@ -197,7 +198,8 @@ class Membership:
         """Forget removed members and long-silent non-members. Any of them that are still running will reconnect."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        if known:  # skip during bootstrap, when a running node sends only one hello and looks silent
+        # Skip this during bootstrap: nodes then send only one hello, so even a running node looks silent.
+        if known:
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}
             gone |= {
@@ -211,7 +213,7 @@ class Membership:
         self._former_members = known
 
     def where(self) -> Mapping[str, tuple[str, ...]]:
-        """Map each node that this node should stay connected to, to its addresses.
+        """Return the addresses of the nodes to stay connected to, keyed by node id.
 
         These nodes are the other members or, while there are no members, the discovered nodes.
         """
@@ -221,7 +223,10 @@ class Membership:
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
     def _addresses_of(self, member: Member) -> tuple[str, ...]:
-        """Return a member's addresses in dialling order: last working, then announced, then from the configuration."""
+        """Return a member's addresses in the order in which to dial them.
+
+        The address that last worked comes first, then those in the member's hello, then those in the configuration.
+        """
         seen = self.discovered.get(member.node_id)
         now = (
             seen.addresses_to_try if seen is not None and seen.hello.incarnation == member.incarnation else ()
@@ -261,9 +266,9 @@ class Membership:
         return self.reachable_voters() - self.configuration.quorum
 
     def running(self) -> list[str]:
-        """Return the voters that are evidently running but that this node cannot connect to.
+        """Return the voters that have a connection to this node, but that this node cannot connect to.
 
-        A voter is evidently running if it has an incoming connection to this node.
+        The incoming connection proves that such a voter is running.
         """
         return [n for n in voters(self.configuration) if not self.alive(n) and self.is_connected_from(n)]
 

@@ -33,9 +33,12 @@ _log = logging.getLogger("shoal.cluster")
 class ClusterMonitor:
     """The state of the cluster as this node sees it.
 
-    `applied` returns the index of the last entry applied to the databases. Three callbacks return a message for the
-    operator, or "" if all is well. `bootstrap_status` says what a new cluster is waiting for. `conflict` says which
-    nodes share an identity or have changed hardware. `problem` says why the other members do not accept this node.
+    `applied` returns the index of the last entry applied to the databases. Three more callbacks return a message for
+    the operator, or "" if all is well:
+
+    - `bootstrap_status`: what a new cluster is waiting for.
+    - `conflict`: which nodes share an identity or have changed hardware.
+    - `problem`: why the other members do not accept this node.
     """
 
     def __init__(
@@ -67,8 +70,8 @@ class ClusterMonitor:
         self._was_member = False
         """Whether this node has been a member at any time since the process started.
 
-        A new node first replays old configurations that do not list it. This flag keeps the node from mistaking them
-        for its removal.
+        A new node first replays old configurations in which it is not listed. Without this flag, the node would
+        conclude that it has been removed.
         """
         self._logged_removed = False
         self._logged_waiting = ""
@@ -77,7 +80,7 @@ class ClusterMonitor:
         self._target = (0, clock.monotonic_ms())
         """The commit index that this node is catching up to, and the time when that index was sampled."""
         self._current_ms = clock.monotonic_ms()
-        """The most recent time as of which this node has applied every committed entry."""
+        """This node has applied every entry that was committed before this time."""
 
     # -- checks ----------------------------------------------------------------------------------
 

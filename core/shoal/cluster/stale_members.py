@@ -91,7 +91,10 @@ class StaleMemberDetector:
         self._accepted: tuple[bytes, ...] = ()
         self._reported_by = ""
         self._later_boot: int | None = None
-        """A newer boot number that a peer has seen from this node, or None once the data loss has been recorded."""
+        """The boot number that a peer reported as proof that this node started from an old copy of its data.
+
+        None if there is no such report, or once the data loss has been recorded.
+        """
         self._logged_error = ""
         self.instance = ProcessInstance(node.dependencies.entropy(8))
 
@@ -112,9 +115,9 @@ class StaleMemberDetector:
         self.instance = msgspec.structs.replace(self.instance, boot=boot, starts=starts, forgot=forgot)
 
     def _check_hardware(self, serials: Sequence[str]) -> None:
-        """Make this node wait for an operator's acceptance if its data directory last ran on different hardware.
+        """Make this node wait for an operator's approval if its data directory last ran on different hardware.
 
-        This applies only to a member of a cluster with several members.
+        Only nodes in a cluster with several members wait.
         """
         own, self._accepted = self._driver.own, self._saved.accepted
         found = digests(serials, own.incarnation)
@@ -204,10 +207,13 @@ class StaleMemberDetector:
     def may_process(self, sender: str, message: Message) -> bool:
         """Return whether a Raft message may be processed now.
 
-        No message is processed while this node awaits acceptance of its new hardware. Vote requests are deferred during
-        the grace period after startup. If this node has lost entries, it ignores members that run an earlier release,
-        because they would count its responses towards a quorum. If a voter has lost entries, its messages are ignored
-        until it has been demoted to a learner.
+        A message is not processed in these cases:
+
+        - This node is waiting for an operator to accept its new hardware.
+        - The message is a vote request during the grace period after startup. Such a request is deferred.
+        - This node has lost entries, and the sender runs an earlier release, which would count this node's responses
+          towards a quorum.
+        - The sender has lost entries, and has not been demoted from voter to learner yet.
         """
         if self.instance.hardware.waits:
             return False
@@ -322,9 +328,9 @@ class StaleMemberDetector:
         self._transport.resend_hello()
 
     def _may_rejoin(self) -> bool:
-        """Return whether this node may clear its data-loss flag, because it is a non-voter or the only voter.
+        """Return whether this node may clear its data-loss flag.
 
-        In both cases, no quorum depends on the entries that this node lost.
+        It may if it is a non-voter or the only voter, because no quorum then depends on the lost entries.
         """
         log, own_id = self._driver.core.log, self._members.own_id
         known = (log.configuration, log.committed_configuration)
@@ -380,7 +386,7 @@ class StaleMemberDetector:
         core.abstains = not core.is_alone and (forgot or self.instance.hardware.waits or not self._grace_over)
 
     def _end_grace_period(self) -> None:
-        """End the startup grace period, in which peers could report stale data, and process deferred vote requests."""
+        """End the period after startup in which this node does not vote, and process the deferred vote requests."""
         self._grace_over = True
         self._update_vote_eligibility()
         while self._deferred_votes:

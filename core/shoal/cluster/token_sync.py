@@ -35,8 +35,8 @@ _log: Final = logging.getLogger("shoal.cluster")
 class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
     """Announces that the sender's `tokens.json` reflects the log up to entry `index`.
 
-    A sender that does not apply the log, such as a witness, sets `told` to the log index of the last `TokensReport`
-    that it received. Any other sender sets `told` to None.
+    The field `told` is the log index of the last `TokensReport` that the sender received. Only senders that do not
+    apply the log, such as witnesses, set this field. Other senders set it to None.
     """
 
     index: int
@@ -121,9 +121,9 @@ class TokenSync:
             await self._propose(found, shared)
 
     def _load(self) -> TokenRecord:
-        """Load the record of previously seen tokens, or create a new record if there is none for this incarnation.
+        """Load the record of the tokens that this node has seen. Blocks. Raises ConfigError.
 
-        Blocks. Raises ConfigError.
+        A new record is created if the file is missing or was written for a different data directory.
         """
         incarnation, data_dir = self._node.driver.own.incarnation.hex(), self._node.config.data_dir
         record = load_record(data_dir)

@@ -23,10 +23,11 @@ def cluster_view(
 ) -> dict[str, Any]:
     """Return the members, the quorum and this node's state, as the body of `GET /v1/cluster`.
 
-    `non_members` are the discovered nodes that are not members. Only the leader knows `match_index` and `lag` (in
-    entries); they are null on other nodes. `margin` is how many more voters may fail while writes still work; it is
-    negative without a quorum. `conflict` describes other nodes that share this node's identity, and `status` describes
-    what is wrong with this node. Both are empty if all is well.
+    - `non_members`: the discovered nodes that are not members.
+    - `match_index`, `lag`: a member's replication progress, in entries. Null unless this node is the leader.
+    - `margin`: how many more voters may fail while writes still work. Negative without a quorum.
+    - `conflict`: a description of other nodes that share this node's identity, or "".
+    - `status`: a description of what is wrong with this node, or "".
     """
     members = core.configuration.members
     voters = [member for member in members if member.voter]

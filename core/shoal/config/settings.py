@@ -124,9 +124,9 @@ class Config(msgspec.Struct, frozen=True):
 
     @property
     def begins_with(self) -> int:
-        """The number of nodes, including this node, that form a new cluster, or 0 if this node waits to be added.
+        """The initial size of the cluster that this node forms, or 0 if the node waits to be added to a cluster.
 
-        A node with seeds or a join token is meant to join an existing cluster, so its default is 0.
+        The default is 0 for a node with seeds or a join token, and otherwise 1.
         """
         if self.bootstrap_expect is not None:
             return self.bootstrap_expect

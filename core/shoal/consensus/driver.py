@@ -57,10 +57,13 @@ FIRST_MS: Final = 1_000
 class RaftDriver:
     """Proposes, replicates and delivers entries. Implements shoal.store.common.ports.Consensus.
 
-    `take` is called with the committed entries, in order. Entries that this node proposed are the exception: their
-    `done` callback is called with a `Proposed` instead. `changed` is called when the role, leader or configuration may
-    have changed. `failed` is called when the log can no longer be trusted. Messages for which `accepts` returns False
-    are dropped, as if the network had lost them.
+    It uses these callbacks:
+
+    - `take` receives the committed entries in order, except for those that this node proposed. For such an entry, the
+      proposal's `done` callback receives a `Proposed` instead.
+    - `changed` is called when the role, leader or configuration may have changed.
+    - `failed` is called when the log can no longer be trusted.
+    - `accepts` filters messages. A rejected message is dropped, as if the network had lost it.
     """
 
     def __init__(
@@ -416,7 +419,7 @@ class RaftDriver:
     def _set_timer(self) -> None:
         due_ms = self.core.deadline_ms()
         if due_ms >= self._timer_ms:
-            return  # the existing timer fires no later, and checks the deadline again
+            return  # the existing timer fires early enough, and will check the deadline again
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -455,9 +458,9 @@ class ResponseTime:
 
     @property
     def election_timeout_ms(self) -> int:
-        """Ten times the longer of the round-trip time and the second-slowest recent journal sync.
+        """Return ten times the round-trip time or ten times the journal sync time, whichever is longer.
 
-        The slowest sync is ignored, so that a single stall does not raise the timeout.
+        The sync time is that of the second-slowest recent sync, so that a single stall does not raise the timeout.
         """
         if not self._syncs:
             return FIRST_MS

@@ -37,7 +37,7 @@ class NotDelivered(Exception):
 
 
 class TooLate(NotDelivered):
-    """A server that accepted the connection has not responded in time."""
+    """Raised if a server accepts the connection but does not respond in time."""
 
 
 class Attempt:

@@ -1,7 +1,7 @@
 """Builds webhook requests. A chat service is recognised by its URL, and is sent a body that it can display.
 
-A URL whose path only looks like a chat service's may belong to another kind of receiver. So if a service is recognised
-by the path alone, the body also keeps all the standard notification fields.
+Some services are recognised by the URL's path alone, and that guess can be wrong. Their body therefore also contains
+all the standard notification fields.
 """
 
 from __future__ import annotations
@@ -80,9 +80,9 @@ def _confirmed(parts: SplitResult) -> str:
 
 
 def _inert_words(text: str) -> list[dict[str, Any]]:
-    """Return Telegram entities that format words as code if they would become a mention, command or link.
+    """Return Telegram formatting entities that keep words from becoming mentions, commands or links.
 
-    Telegram measures offsets and lengths in UTF-16 code units.
+    Such words are formatted as code. Telegram measures offsets and lengths in UTF-16 code units.
     """
     return [
         {"type": "code", "offset": _utf16_units(text[: word.start()]), "length": _utf16_units(word[0])}

@@ -18,8 +18,8 @@ from shoal.alarms.notify.targets import Mailbox, Server
 from shoal.alarms.views import Notification
 from shoal.base.address import is_loopback
 
-# The first two timeouts are from RFC 5321, 4.5.3.2. They are long because a client that stops waiting for the server's
-# confirmation will retry, and so send the mail twice.
+# `RESPONSE_S` and `CONFIRMATION_S` are the timeouts of RFC 5321, 4.5.3.2. They are long because a client that times out
+# too early retries, and so may send the mail twice.
 RESPONSE_S: Final = 300.0
 CONFIRMATION_S: Final = 600.0
 QUIT_S: Final = 1.0

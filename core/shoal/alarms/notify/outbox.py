@@ -113,12 +113,12 @@ class _TargetQueue:
         pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MOST_S)
         if outcome.status == "failed":
             await sleep(max(pause_s, outcome.retry_after_s))
-        else:  # the target is reachable, so a new notice may end the pause early
+        else:  # the target is reachable, so stop pausing as soon as a new notice is queued
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.woken.wait(), pause_s)
 
     async def _deliver_waiting(self) -> Outcome:
-        """Send the oldest notice and all notices not yet tried. Return the outcome to show to users."""
+        """Send the oldest queued notice, then each notice that is still untried. Return the outcome to display."""
         notices = self._waiting()
         self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
         try:

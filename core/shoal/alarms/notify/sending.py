@@ -59,7 +59,7 @@ async def _try(url: str, notification: Notification, reached: frozenset[str], li
     try:
         return await asyncio.wrap_future(outcome)
     finally:
-        limits.cancel()  # stop the thread, or a cancelled mail could arrive minutes later, out of order
+        limits.cancel()  # stop the thread; otherwise a cancelled mail could arrive minutes later
 
 
 def _send_blocking(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:
