@@ -206,8 +206,11 @@ def enabled_any(events: frozenset[EventName]) -> bool:
 class Span:
     """A context manager that emits `start` on entry, and `stop` or `error` with the duration on exit.
 
-    `metadata` is included in all three events, and `starting` only in `start`. The block can add measurements for
-    `stop` to `measurements`, and metadata for `stop` to `result`. If `error` is None, a failure emits nothing.
+    - `metadata`: metadata for all three events.
+    - `starting`: extra metadata for the `start` event only.
+    - `measurements`, `result`: the `with` block can fill these with measurements and metadata for the `stop` event.
+
+    If `error` is None, a failure emits nothing.
     """
 
     def __init__(

@@ -36,7 +36,7 @@ by a quorum.
 
 
 class DefaultCount(int):
-    """The type of a read's default `count`. A read issues a warning if the default truncates its result."""
+    """Marks a read's `count` as the default value, so that the read can warn if that limit cut its result short."""
 
     __slots__ = ()
 
@@ -92,13 +92,15 @@ class _Clocked(msgspec.Struct, kw_only=True):
 class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not hashable
     """A recorded event.
 
-    `version` is the event's number in its stream (from 0), and `position` its number in the store (from 1). `epoch_us`
-    is a timestamp in microseconds since 1970 that never decreases with `position`, even if a clock is set back.
-    `clock_time` is the best known time at which the event happened.
+    - `version`: the event's number in its stream, from 0.
+    - `position`: the event's number in the store, from 1.
+    - `epoch_us`: a timestamp in microseconds since 1970. It never decreases from one event to the next, even if a clock
+      is set back.
+    - `clock_time`: the best estimate of when the event happened.
 
-    The fields that end in `_raw` hold the stored form, which the properties decode. `id_raw` is 16 bytes for a UUID,
-    and text for any other id. A content type of None means application/json, and a `clock_raw` of None means that the
-    event happened at `epoch_us`.
+    Fields that end in `_raw` hold the stored form, which the properties decode. `id_raw` is 16 bytes for a UUID, and
+    otherwise text. If `clock_raw` is None, the event happened at `epoch_us`. A content type of None means
+    application/json.
     """
 
     stream_id: str
@@ -171,7 +173,7 @@ class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not ha
 
     @property
     def clock_us(self) -> int:
-        """The best known time at which the event happened, in microseconds since 1970."""
+        """The best estimate of when the event happened, in microseconds since 1970."""
         return self.epoch_us if self.clock_raw is None else self.clock_raw
 
     @property
@@ -267,7 +269,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """A dynamic consistency boundary: the append fails if `query` matches an event after position `after`."""
+    """Makes an append fail if any event after position `after` matches `query` (a dynamic consistency boundary)."""
 
     query: Query
     after: int = 0
@@ -370,9 +372,10 @@ class AggregateResult(msgspec.Struct, frozen=True):
 class Scavenged(msgspec.Struct, frozen=True):
     """Reports what was removed from the beginning of a stream, or what would be removed if `dry_run` is set.
 
-    `events` and `bytes` are the amounts removed, and `first_version` is the version of the first remaining event.
-    `left` counts the events that were not removed because of `limit`. `held_by` names the subscriptions whose unsettled
-    events prevented further removal.
+    - `events`, `bytes`: the amounts removed.
+    - `first_version`: the version of the first remaining event.
+    - `left`: the number of events that stayed because the request's `limit` was reached.
+    - `held_by`: the subscriptions that blocked further removal because they still have to process the events.
     """
 
     stream_id: str
@@ -387,9 +390,9 @@ class Scavenged(msgspec.Struct, frozen=True):
 class ScavengedStreams(msgspec.Struct, frozen=True):
     """Reports what was removed from the streams that match a pattern, or what a `dry_run` would remove.
 
-    `streams` lists each stream from which events were removed, or in which a subscription prevented removal. The
-    streams in `uncovered` were left unchanged, because no snapshot covers the events to remove. `next` is the stream to
-    continue with, or None at the end.
+    - `streams`: a result for each stream in which events were removed or a subscription blocked removal.
+    - `uncovered`: the streams that were skipped because no snapshot includes their old events.
+    - `next`: the stream to continue with, or None at the end.
     """
 
     streams: list[Scavenged]
@@ -411,13 +414,13 @@ class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, kw_only=True):
-    """A policy, with the number of `streams`, `events` and `bytes` that enforcing it now would affect.
+    """A retention policy and the effect of enforcing it now.
 
-    `age_counts` is false until the node's clock has been synchronised for 24 hours. Until then, no event is removed
-    because of its age. `notes` explains why removal by age is delayed or blocked.
-
-    All policies apply, so the strictest one wins. `overrules` names the policies that are more lenient than this one
-    for some streams, and `overruled_by` names those that are stricter.
+    - `streams`, `events`, `bytes`: the amounts affected.
+    - `age_counts`: whether the age limit is in effect. This requires a clock that has been synchronised for 24 hours.
+    - `notes`: why removal by age is delayed or blocked.
+    - `overrules`, `overruled_by`: the more lenient and the stricter policies that match some of the same streams. The
+      strictest policy wins.
     """
 
     streams: int
@@ -474,7 +477,7 @@ class SubscriptionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 
 
 class Subscription(msgspec.Struct, frozen=True):
-    """A stored subscription. Every event up to position `checkpoint` that matches `selector` is settled."""
+    """A stored subscription. Its consumers have finished with all matching events up to position `checkpoint`."""
 
     name: str
     type: SubscriptionType
@@ -486,14 +489,16 @@ class Subscription(msgspec.Struct, frozen=True):
 
 
 class SubscriptionStats(msgspec.Struct, frozen=True):
-    """The progress of a subscription.
+    """The progress of a subscription. An event is settled once it needs no further delivery.
 
     - `lag`: the number of matching events that are not settled.
-    - `uncounted`: the events in `lag` that have not yet been checked against the selector. Each call checks some more.
+    - `uncounted`: how many events in `lag` have not yet been checked against the selector. Each request for statistics
+      checks more of them.
     - `in_flight`: the number of events that are delivered and not settled.
     - `waiting`: the number of events that are waiting for their next delivery.
     - `delivered`, `redeliveries`: the totals since the node started.
-    - `holds_after`: the position after which the subscription protects events from removal, or None.
+    - `holds_after`: the subscription protects the events after this position from removal. None if it protects no
+      events.
     """
 
     name: str

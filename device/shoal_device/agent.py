@@ -112,9 +112,10 @@ async def _stop_when(stop: asyncio.Event, monitor: Monitor) -> None:
 
 
 async def run_with(main: Coroutine[Any, Any, None], beside: Coroutine[Any, Any, None]) -> None:
-    """Run `main` to completion while `beside` runs concurrently.
+    """Run the coroutine `main` to completion, with the coroutine `beside` in the background.
 
-    `beside` is cancelled when `main` ends. If `beside` fails first, `main` is cancelled and the error is raised.
+    The background coroutine is cancelled when `main` ends. If it fails first, `main` is cancelled and the error is
+    raised.
     """
     tasks = asyncio.create_task(main), asyncio.create_task(beside)
     try:

@@ -210,9 +210,10 @@ class DeviceApi:
 
 
 def _require_same_boot(request: Request, system: SystemStatus) -> None:
-    """Raise InvalidRequest if the request names an earlier boot.
+    """Raise InvalidRequest if the request's `boot_id` is not that of the current boot.
 
-    Otherwise a late duplicate of a restart request would abort the firmware trial that the original request started.
+    A restart request may boot new firmware on trial. A late duplicate of the request would restart the board again and
+    abort that trial.
     """
     if request.query.boot_id not in {None, system.boot_id}:
         raise InvalidRequest("the board has restarted meanwhile: see `shoal ota status`", pointer="boot_id")

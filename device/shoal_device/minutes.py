@@ -1,8 +1,12 @@
 """Reduces readings to one summary per minute. This module does no I/O.
 
-A summary has flat fields. For a gauge, it has the minute's last value (under the gauge's name), minimum, maximum and
-sum. For a counter, it has the total increase (under the counter's name), and the smallest, largest and last increase.
-Totals and sums are tagged `$sum`, so folding the summaries gives the same totals as folding their readings.
+A summary has flat fields:
+
+- For a gauge: the last value (under the gauge's name), the minimum, the maximum and the sum.
+- For a counter: the total increase (under the counter's name), and the smallest, largest and last increase.
+
+Totals and sums are tagged `$sum`, which makes aggregation add them up. Summaries therefore aggregate to the same totals
+as their readings.
 """
 
 from __future__ import annotations
@@ -57,9 +61,9 @@ class Minutes:
         return completed
 
     def _summary(self) -> NewEvent:
-        """Build the summary event, copying `occurred_at` from the last reading if it is set.
+        """Build the summary event. If the last reading has an `occurred_at`, the summary copies it.
 
-        A summary without `occurred_at` is subject to later time corrections, just like its readings.
+        Otherwise later corrections of the clock apply to the summary, just as they do to its readings.
         """
         data = {
             "minute_epoch_us": self._minute * MINUTE_US,

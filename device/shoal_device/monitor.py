@@ -40,7 +40,7 @@ FINAL_FLUSH_S = 2.0
 RETRY_OCCURRED_AT_MS = 3_600_000
 """How long to omit `occurred_at` after the store has refused it.
 
-A store refuses the field until its upgrade to a newer feature level is confirmed.
+A store refuses the field until an operator activates the feature level that supports it.
 """
 FIRST_READING_MS = 100
 """The delay before the first reading. It is shorter than an interval, but long enough to measure CPU usage."""

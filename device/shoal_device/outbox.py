@@ -15,10 +15,10 @@ from shoal.types import NewEvent
 
 
 class Outbox:
-    """A queue of events. When it exceeds `capacity`, the oldest event that was never sent is dropped.
+    """A queue of events. When it exceeds `capacity`, the oldest unsent event is dropped.
 
-    The first event after such a gap carries the number of dropped events in its field `measurements_dropped`, tagged
-    `$sum`.
+    The first event after the gap reports how many were dropped, in its field `measurements_dropped`. That field is
+    tagged `$sum`, so aggregation adds it up.
     """
 
     def __init__(self, capacity: int, batch_events: int) -> None:

@@ -1,4 +1,4 @@
-"""The repair port, which serves the agent's API directly while the store cannot forward requests to it."""
+"""The repair port: a fallback listener for the agent's API, used while the store cannot proxy that API."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def public_reason(status: SystemStatus) -> str:
 
 
 class RepairPort:
-    """Listens on the store's host address, uses the store's certificate and accepts the store's admin tokens."""
+    """The repair port's server. It uses the same host address, certificate and admin tokens as the store."""
 
     def __init__(self, paths: BoardPaths, api: Handler, report: Callable[[str], None]) -> None:
         self._paths = paths

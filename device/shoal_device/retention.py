@@ -24,14 +24,14 @@ POLLS_AFTER_REFUSAL: Final = 60
 
 RETENTION_SET: Final = "board_retention_set"
 MARK: Final = "default_retention_bytes"
-"""The field in the readings stream's aggregate that records that the default policy has been set."""
+"""The name of a marker field in the readings stream. Its presence means that the default policy has been set."""
 
 
 class DefaultRetention:
     """Sets the default retention policy, once, for each of `stream_ids` that has no policy yet.
 
-    A marker event in the first stream records that the policy was set. The marker stays in the stream's aggregate even
-    after the event itself is removed.
+    A marker event in the first stream records that this was done. The marker is read from the stream's aggregated
+    state, so it outlasts the removal of that event.
     """
 
     def __init__(

@@ -57,8 +57,7 @@ class PeriodicSnapshots:
     async def advance(self, version: int) -> None:
         """Save the snapshots that are due up to `version`. Each is computed from the previous snapshot.
 
-        If events were removed without a snapshot that covers them, folding raises BeginningRemoved. The due snapshots
-        are then skipped.
+        The due snapshots are skipped if events needed to compute them have been removed (BeginningRemoved).
         """
         if self._last is None:
             self._last = await self._find()
@@ -73,7 +72,7 @@ class PeriodicSnapshots:
             self._last = at
 
     async def _find(self) -> int:
-        """Return the version of the latest snapshot or, if there is none, the first event's version minus 1."""
+        """Return the version of the latest snapshot. If there is none, return the version before the first event."""
         try:
             return (await self._store.snapshots.load(self._stream_id)).version
         except NotFound:

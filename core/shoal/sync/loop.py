@@ -167,7 +167,8 @@ class LoopThread:
         if works_for(self._loop):
             return
         if not self._ended:
-            with self._running:  # unlike `join` in Python 3.11, this can be interrupted and repeated
+            # Wait on a lock, because in Python 3.11 an interrupted `Thread.join` cannot be retried.
+            with self._running:
                 pass
             self._thread.join()
         failure, self._failure = self._failure, None

@@ -18,7 +18,10 @@ class Memory(NamedTuple):
 
 
 def limit_memory(machine: Memory, root: Path = Path("/")) -> Memory:
-    """Return the `machine` figures, capped by the cgroup memory limits. File cache counts as available."""
+    """Return the machine's total and available memory, capped by the cgroup limits.
+
+    Inactive file cache counts as available.
+    """
     total, available = machine
     for group in _groups(root, "memory"):
         limits = [_number(group / name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes")]
@@ -52,7 +55,7 @@ def _groups(root: Path, controller: str) -> Iterator[Path]:
                 continue
             top /= controller
         group = top / path.lstrip("/")
-        if not group.is_dir():  # in a container, `group` may be a host path; use `top` then
+        if not group.is_dir():  # a container may see the host's path, which does not exist inside it
             group = top
         yield group
         while group != top:

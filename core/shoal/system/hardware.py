@@ -55,8 +55,8 @@ def _is_container(root: Path) -> bool:
 def _permanent_addresses(root: Path) -> list[str]:
     """Return the factory MAC addresses of the built-in interfaces, leaving out virtual and USB ones.
 
-    Returns an empty list if any built-in interface has a changed address, as is common with Wi-Fi. The other addresses
-    alone cannot identify the machine: they may belong to a dock that many laptops share.
+    Returns an empty list if any built-in interface does not use its factory address, as is common with Wi-Fi. The
+    remaining addresses could belong to a dock that many laptops share, so they do not identify the machine.
     """
     try:
         devices = [(each, each / "device") for each in (root / "sys/class/net").iterdir()]

@@ -44,7 +44,7 @@ async def take_address(address: str) -> list[socket.socket]:
 
 
 def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socket]:
-    """Bind a socket to each endpoint. Addresses that the machine lacks are skipped unless `missing` is set."""
+    """Bind a socket to each endpoint. Unassigned IP addresses are skipped, unless `missing` is true."""
     bound: list[socket.socket] = []
     try:
         for family, endpoint in endpoints:

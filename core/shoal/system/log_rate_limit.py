@@ -77,9 +77,10 @@ class LogRateLimiter(Generic[T]):
         return any(repeats.last is not None for repeats in self._repeats.values())
 
     def calm(self) -> list[tuple[T, int]]:
-        """Return a pair for each suppressed message that has not recurred for `CALM_S`.
+        """Return the suppressed messages that have not recurred for `CALM_S`.
 
-        The pair is the last suppressed record and the number of other suppressed occurrences.
+        Each item is a pair: the message's last suppressed record, and how many repeats were suppressed before that
+        record.
         """
         found = []
         for repeats in self._repeats.values():

@@ -34,8 +34,8 @@ def if_supported() -> Iterator[None]:
 def give_to_owner(descriptor: int, directory: Path) -> None:
     """Give a new file or directory the owner and group of `directory`. Does nothing unless run as root.
 
-    If `directory` is owned by root but has another group, a service in that group is assumed to use it. The group then
-    gets the same permissions on the new file as on `directory`.
+    If `directory` belongs to root and to a non-root group, a service presumably accesses it through that group. The
+    group then gets the same permissions on the new file as on `directory`.
     """
     if os.geteuid() != 0:
         return

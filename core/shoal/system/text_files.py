@@ -49,7 +49,7 @@ def without_mark(beginning: bytes) -> bytes:
 
 
 def not_utf8(error: UnicodeDecodeError) -> str:
-    """A message with the byte that is not valid UTF-8, its likely meaning, and the remedy."""
+    """Return an error message that names the invalid byte, its likely meaning, and the remedy."""
     byte = error.object[error.start : error.start + 1]
     letter = byte.decode("cp1252", "replace")
     perhaps = f" ({letter!r} in Windows-1252)" if letter.isprintable() and letter != "\ufffd" else ""

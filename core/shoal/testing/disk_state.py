@@ -6,7 +6,7 @@ from shoal.testing.write_log import ROOT, Entry, Link, Mark, Rename, Resize, Syn
 
 Change = Link | Unlink | Rename
 Tree = dict[int, dict[str, int]]
-"""Maps each directory's node (its inode number in the log) to its entries, as name -> node."""
+"""Maps each directory to its entries (name -> id). Files and directories are identified by their `WriteLog` ids."""
 
 
 class DiskState:

@@ -93,7 +93,7 @@ def _rebuild(
 ) -> bytearray:
     """Apply the surviving operations to a copy of `durable`, and return the copy.
 
-    Data beyond the surviving file size is dropped. A range whose data was lost within that size reads as zeros.
+    Data beyond the surviving file size is dropped. Within that size, gaps left by lost writes read as zeros.
     """
     content = bytearray(durable)
     cached = size = len(durable)
@@ -108,7 +108,8 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # The truncation was lost, so later writes beyond this size went to blocks that belong to no file.
+            # The truncation did not survive. Later writes past the truncation point went to new blocks, which are not
+            # part of the surviving file.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

@@ -21,9 +21,11 @@ CALLS: Final = ("create", "allocate", "write", "sync_data", "sync_dir", "replace
 class DiskFaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The faults to inject into a disk. By default there are none.
 
-    Each sync takes `sync_delay_ms` longer. Changing `stall` to a new number makes the next sync also hang for
-    `stall_ms`. `fails` maps call names to the errors that they raise. A `full` disk reports no free bytes and has no
-    space for a new file or segment. Space that is already allocated can still be written, as on ext4.
+    - `sync_delay_ms`: added to every sync.
+    - `stall`: each time this number changes, the next sync hangs for `stall_ms`.
+    - `fails`: maps the name of a call to the error that the call raises.
+    - `full`: the disk reports no free bytes and refuses new files and segments. Allocated space stays writable, as on
+      ext4.
     """
 
     sync_delay_ms: float = 0
@@ -41,7 +43,7 @@ class DiskFaults(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class FaultyFiles:
-    """Wraps another `Files` and injects the faults that `faults` returns at each call. See `DiskFaults`."""
+    """Wraps another `Files` and injects faults. Each operation calls `faults()` for the current `DiskFaults`."""
 
     def __init__(
         self,

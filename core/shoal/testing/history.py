@@ -39,14 +39,11 @@ class Placed(msgspec.Struct, frozen=True):
 class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One call and its response.
 
-    `events` are the events that an append sent, a read or pull returned, or an ack settled. An append's events have
-    positions once they are acknowledged.
-
-    `version` is the stream version that an append, a read or a conflict reported, or None. `position` is the position
-    of an append's last event, or the head that `read_all` reported.
-
-    `after` is where a read began. For `read` it is the first version, and for `read_all` the position before the first
-    event.
+    - `events`: the events that were appended, read, pulled or acked. Appended events have positions only if the append
+      was acknowledged.
+    - `version`: the stream version in the response to an append or read, including a conflict response, or None.
+    - `position`: the position of an append's last event, or the last position in the store as `read_all` reported it.
+    - `after`: for `read`, the first version requested. For `read_all`, the position after which reading began.
     """
 
     number: int
@@ -92,7 +89,7 @@ def placed(events: Sequence[Placed], first_version: int, position: int) -> tuple
 
 
 class Sent:
-    """The combined information from all operations that sent one event id."""
+    """Summarises all attempts to append one event: the first attempt, and whether any was acknowledged."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self.operations = operations

@@ -1,9 +1,11 @@
 """Consistency checkers for a `History`. Each returns one sentence per violation, naming the operations involved.
 
 Linearizability requires a total order of operations that respects real time (Herlihy and Wing, 1990). The store is a
-single log whose positions give that order, so no search is needed. An event's linearization point is its position. A
-read or conflict that reported a head is ordered directly after that head. If operation A completed before operation B
-began, A's point must not be later than B's.
+single log whose positions give that order, so no search is needed:
+
+- An event's linearization point is its position.
+- A read or a version conflict reports the latest event that it saw, and is ordered directly after that event.
+- If operation A completed before operation B began, A's point must not be later than B's.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from shoal.testing.history import DRAIN, History, Operation, Placed
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS
 
 _SHOWN: Final = 20
-"""The limit on reported violations of one kind, since a thousand lost events are a single fault."""
+"""The most violations that one checker reports. A single bug may cause thousands."""
 
 
 def check(history: History) -> list[str]:
@@ -174,9 +176,9 @@ def check_linearizable(history: History) -> list[str]:
 def check_deliveries(history: History) -> list[str]:
     """Check that every delivered event exists in the store.
 
-    If the subscription was drained, also check that no event was missed, and that the drain received no event that was
-    already acknowledged. Duplicates during faults are allowed, because a deposed leader delivers until it learns of its
-    successor.
+    If the test ended by consuming all remaining events (the drain), also check that no event was missed, and that the
+    drain repeated no acknowledged event. Duplicates during faults are allowed, because a deposed leader keeps
+    delivering until it learns of its successor.
     """
     pulls = [each for each in history.operations if each.kind == "pull" and each.applied]
     delivered: set[str] = set()
@@ -304,7 +306,7 @@ def _gaps(history: History) -> Iterator[str]:
 
 
 def _range(history: History, operation: Operation) -> Iterator[Placed]:
-    """Return the stored events between the read's starting point and the head that the read reported."""
+    """Return the stored events from the start of the read to the last event that existed according to its response."""
     if operation.kind == "read":
         stream = history.streams.get(operation.stream_id, {})
         head = -1 if operation.version is None else operation.version

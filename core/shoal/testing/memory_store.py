@@ -437,7 +437,7 @@ class MemoryStore:
 
     @property
     def history(self) -> str:
-        """The id of the store's history. Positions are comparable only within one history."""
+        """The id of this store's sequence of events. Positions are comparable only under the same id."""
         return self._memory.history
 
     @history.setter

@@ -22,7 +22,7 @@ def scratch_root() -> str:
 
 
 class RecordingFiles:
-    """Implements `Files` on real files and records each call. As in POSIX, a name is durable only after `sync_dir`."""
+    """Implements `Files` on real files and records each call. A new file's name is durable only after `sync_dir`."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder

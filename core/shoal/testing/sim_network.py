@@ -40,7 +40,7 @@ class Host(Protocol):
 
 
 class _Link:
-    """The connections from one process of a node to another node."""
+    """The connections that one run of a node has opened to a peer."""
 
     def __init__(self, process: SimProcess, peer_process: SimProcess) -> None:
         self.process = process
@@ -168,7 +168,8 @@ class SimNetwork:
         if cut or self._rng.random() < 0.5:
             return
         if peer_process is None:
-            # The peer is down. Half the time its machine reports that; otherwise the machine is off and silent.
+            # The peer is down. Simulate either a refused connection or a machine that is switched off, with equal
+            # probability.
             if self._rng.random() < 0.5:
                 self._in_process(process, host.gone, name[1])
         elif not peer_process.stopped:

@@ -38,7 +38,10 @@ from shoal.testing.sim_worker import SimWorker
 from shoal.testing.write_log import WriteLog
 
 CUT_WITHIN = ("journal", "writer")
-"""The workers whose jobs a power cut may interrupt midway. Nothing reads such a job's writes before it ends."""
+"""The workers whose jobs a power cut may interrupt midway.
+
+Dropping part of such a job's writes is safe, because nothing reads them until the job ends.
+"""
 
 
 class SimClock:
@@ -86,8 +89,8 @@ class _Kept(Node):
 class SimNode:
     """One simulated node across all its restarts. The `node` attribute is set while the node is open.
 
-    Each run has its own directory. If `config` gives a store a separate `data_dir`, a subdirectory with the same base
-    name is used instead.
+    Each restart uses a new directory. A store that has its own `data_dir` in `config` is placed in a subdirectory of
+    that directory.
     """
 
     def __init__(
@@ -255,7 +258,7 @@ class SimNode:
         shutil.rmtree(old)
 
     def _left(self, entries: list[Any]) -> list[Any]:
-        """Return `entries` without a random suffix of the writes of each job that the power cut interrupts."""
+        """Return the write log `entries`, with each interrupted job's writes cut off at a random point."""
         left: list[Any] = list(entries)
         for name in CUT_WITHIN:
             worker = self._workers.get(name)

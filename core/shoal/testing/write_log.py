@@ -94,7 +94,7 @@ class WriteLog:
     def cuts(self) -> list[int]:
         """Return the points at which power can be cut, each as the number of entries before the cut.
 
-        Each state of the disk has one point, placed after the `Mark` entries that the test made in that state.
+        A `Mark` does not change the disk, so there is no cut point directly before a `Mark`.
         """
         end = len(self.entries)
         return [k for k in range(self.start, end) if not isinstance(self.entries[k], Mark)] + [end]

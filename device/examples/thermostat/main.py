@@ -24,7 +24,8 @@ INTERVAL_S = 10
 
 # Linux's ioctl constants for I2C and GPIO (API version 2).
 I2C_SELECT, GPIO_GET_LINE, GPIO_SET_VALUES, GPIO_OUTPUT = 0x0703, 0xC250B407, 0xC010B40F, 8
-LINE_REQUEST = struct.Struct("=I252x32sQ264xI24xi")  # line, consumer, flags, number of lines, descriptor
+# The fields of `gpio_v2_line_request` in use: line, consumer, flags, number of lines, file descriptor.
+LINE_REQUEST = struct.Struct("=I252x32sQ264xI24xi")
 
 
 def read_celsius() -> float:

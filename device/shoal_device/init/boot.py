@@ -26,12 +26,16 @@ from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
 from shoal_device.slots.selector import SELECTORS
 
 _SPARE: Final = "shoal.spare"
-"""The kernel argument that the boot script adds when it falls back because its first choice of slot failed."""
+"""The kernel argument with which the boot script signals that the preferred firmware slot failed to boot."""
 _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
 
 class Boot:
-    """One boot of a board. `prepare` fills in `settings` and `notes`, and `client` if the store can start."""
+    """One boot of a board.
+
+    `prepare` loads the settings and the crash notes. If the store can start, `prepare` also sets the `client`
+    attribute.
+    """
 
     def __init__(self, paths: BoardPaths, log: Callable[[str], None]) -> None:
         self.paths = paths

@@ -1,4 +1,4 @@
-"""Keeps the reasons for resets, and decides when further resets are pointless."""
+"""Records why the board was reset, and detects when it has been reset too often for another reset to help."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KEPT_NOTES: Final = 10
 class _File(msgspec.Struct, frozen=True):
     """The contents of the crash notes file.
 
-    `recent` is how many of the newest notes count towards the reset limit. An hour of healthy operation sets it to 0.
+    Only the newest `recent` notes count towards `RESET_LIMIT`. An hour of healthy operation sets `recent` to 0.
     """
 
     notes: tuple[CrashNote, ...] = ()

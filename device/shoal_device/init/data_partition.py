@@ -12,9 +12,9 @@ from shoal.firmware.layout import ERASE_BLOCK, EXTENDED_PARTITION, MIB, SECTOR, 
 from shoal.firmware.status import DataState
 
 FULL_BELOW: Final = 48 * MIB
-"""The partition counts as full when less than this is free.
+"""The partition counts as full when it has less free space than this.
 
-The value exceeds the store's 32 MiB reserve, because the store frees that reserve when the card fills up.
+The store releases a 32 MiB reserve when the card fills up, so the threshold must be higher than that.
 """
 
 _TABLE: Final = 446

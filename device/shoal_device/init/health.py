@@ -56,7 +56,8 @@ class Heartbeat:
     def ended(self, now_s: float) -> None:
         """Record that the store has exited.
 
-        The heartbeat deadline is extended only if the store had become ready, so a crash loop misses the deadline.
+        The deadline for the next heartbeat is extended only if the store had become ready. A store that keeps crashing
+        at startup therefore becomes overdue.
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
@@ -150,9 +151,10 @@ class FailedTrial(NamedTuple):
 
 
 def failed_trial(services: Mapping[str, ServiceStatus], uptime_s: float) -> FailedTrial | None:
-    """Return why the firmware on trial has failed, or None.
+    """Return why the unconfirmed new firmware has failed, or None if it has not.
 
-    This only catches a version that is too broken to roll itself back. In all other cases the agent decides.
+    Normally the agent decides whether to roll back. This check catches firmware that is too broken for the agent to do
+    so.
     """
     for name in ("store", "agent"):
         service = services.get(name)

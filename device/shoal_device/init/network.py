@@ -34,7 +34,7 @@ def write_network_files(paths: BoardPaths, settings: Provisioning) -> None:
 
 
 def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Service]:
-    """Return the network services for the current interfaces. USB adapters appear seconds after boot."""
+    """Return the network services for the interfaces that exist now. A USB adapter may appear later."""
     services = {"time": Service(("chronyd", "-d", "-u", "chrony", "-f", "/etc/chrony.conf"))}
     if settings.ssh_keys:
         services["ssh"] = Service(("dropbear", "-F", "-E", "-R", "-s"))
@@ -58,7 +58,7 @@ def interfaces(paths: BoardPaths) -> list[str]:
 
 
 def addresses(paths: BoardPaths) -> list[str]:
-    """Return the IPv4 addresses of the interfaces that are up. Static addresses of the others are omitted."""
+    """Return the IPv4 addresses of the interfaces that are up."""
     found = []
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         for name in interfaces(paths):

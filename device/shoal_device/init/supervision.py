@@ -40,7 +40,7 @@ class Supervision:
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
-        self._on_trial = True  # assumed until a failure prompts `_check_trial` to look it up
+        self._on_trial = True  # assume unconfirmed firmware; `_check_trial` checks after a failure
         self._status: SystemStatus | None = None
         self._addresses: list[str] = []
         self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)

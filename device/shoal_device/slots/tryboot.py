@@ -19,7 +19,7 @@ _DAMAGED: Final = (
 
 
 def autoboot_file(layout: Layout, preferred: Slot, tried: Slot) -> bytes:
-    """Return the content of `autoboot.txt`. Its length is the same for any slots, and fits into one sector."""
+    """Return the content of `autoboot.txt`. The content always has the same length, and fits into one sector."""
     return (
         f"[all]\ntryboot_a_b=1\nboot_partition={layout.boot(preferred).number}\n"
         f"[tryboot]\nboot_partition={layout.boot(tried).number}\n"

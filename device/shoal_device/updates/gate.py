@@ -34,8 +34,8 @@ class Gate:
     async def examine(self, system: SystemStatus, before: Contacts) -> Objection | None:
         """Return a reason not to confirm the running version, or None if all checks pass.
 
-        Faults of the firmware itself are checked first. The store counts as ready once it has opened its databases and
-        checked its journal.
+        Firmware faults are checked before external causes. The store counts as ready once it has opened its databases
+        and checked its journal.
         """
         if not system.store_ready:
             return Objection(

@@ -28,7 +28,10 @@ class Objection(msgspec.Struct, frozen=True):
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """An update in progress. `boot_id`, `contacts` and `last_crash` are from just before the restart."""
+    """An update in progress.
+
+    `boot_id`, `contacts` and `last_crash` record the board's state just before it restarted into the new firmware.
+    """
 
     slot: Slot
     firmware: Firmware
@@ -42,7 +45,8 @@ class Pending(msgspec.Struct, frozen=True):
 class UpdateRecord(msgspec.Struct, frozen=True):
     """The persistent state of a board's updates.
 
-    `working` maps each confirmed slot to its firmware. `banned` lists the SHA-256 hashes of bundles that failed here.
+    `working` maps each slot with confirmed firmware to that firmware. `banned` lists the SHA-256 hashes of the bundles
+    that failed on this board.
     """
 
     working: dict[Slot, Firmware] = {}

@@ -93,7 +93,7 @@ class UpdateSteps:
         return True
 
     def choose_previous(self) -> None:
-        """Make the previous version the one to try next. Raises NotFound."""
+        """Select the previous firmware version for the next trial boot. Raises NotFound."""
         previous = self.record.working.get(self._other)
         if previous is None:
             raise NotFound(
@@ -114,7 +114,7 @@ class UpdateSteps:
         return self._selector.try_once(pending.slot)
 
     def confirm(self) -> None:
-        """Make the running version permanent. This does not change the feature level of the data."""
+        """Make the running firmware permanent. The store's data format (its feature level) is not upgraded."""
         record, running = self.record, self._running()
         self._selector.confirm(self._system.slot)
         banned = tuple(each for each in record.banned if each != running.sha256)

@@ -25,11 +25,11 @@ from shoal_device.updates.record import Contacts, Objection, Pending, UpdateReco
 from shoal_device.updates.steps import UpdateSteps
 
 STEADY_S: Final = 10
-"""How long a new version must pass the health checks, with no restart of the store, to be confirmed."""
+"""A new version is confirmed once it has passed the health checks for this long without a restart of the store."""
 GIVE_UP_S: Final = TRIAL_S - 60
 """The uptime at which the agent rolls back a failing version.
 
-This is before init's own deadline, because the agent can record a more precise reason.
+Init would roll back a minute later, but the agent records a more precise reason.
 """
 
 

@@ -210,9 +210,10 @@ class _StoreCopy:
         await self._remote.streams.append(stream, page[0].version - 1, events)
 
     async def _copy_snapshots(self, stream: str) -> int:
-        """Copy the snapshots that the cluster lacks, and return their number.
+        """Copy the snapshots that the cluster lacks, and return how many were copied.
 
-        If both sides have a snapshot at the same version, the cluster's is newer and is kept.
+        A snapshot that the cluster already has at the same version is not overwritten, because it is newer than the
+        local one.
         """
         found = await self._local.snapshots.list(stream, consistency="local")
         there = {snapshot.version for snapshot in await self._remote.snapshots.list(stream)}

@@ -1,4 +1,7 @@
-"""The client of `shoal cluster` and `shoal doctor`. It reads each node's view and sends changes to the leader."""
+"""The HTTP client behind `shoal cluster` and `shoal doctor`.
+
+It asks each node for its view of the cluster, and sends changes to the leader.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ class Asked:
 
 
 class ClusterClient:
-    """Sends administrative requests to the nodes of a target."""
+    """Sends administrative requests to the nodes whose URLs the user has given."""
 
     def __init__(self, target: Target, exchange: HttpExchange) -> None:
         self.urls = tuple(_base(url) for url in target.urls)
@@ -110,8 +113,8 @@ class ClusterClient:
     async def change(self, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
         """Ask the leader to change the cluster, and return the leader's view afterwards. Raises ShoalError.
 
-        If the request's outcome is unknown, as is normal when the leader removes itself, poll until `done` returns True
-        for a leader's view.
+        The outcome may be unknown, as is normal when the leader removes itself. The method then polls the leader's view
+        until `done(view)` is true.
         """
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         try:
@@ -128,7 +131,7 @@ class ClusterClient:
             raise
 
     async def feature_level(self) -> dict[str, Any]:
-        """Return the active feature level, and what the latest level would change. Raises ShoalError."""
+        """Return the active feature level, and the changes that the latest level would bring. Raises ShoalError."""
         try:
             level = await self.by_leader(Outgoing("GET", "/v1/cluster/level"))
         except NotFound as error:

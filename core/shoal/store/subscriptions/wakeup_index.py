@@ -29,13 +29,16 @@ class Listener(Protocol):
 
 
 REMEMBERED: Final = 8_192
-"""The limit on stream ids plus matches in the `Patterns` cache. The cache is cleared when it exceeds this."""
+"""The `Patterns` cache is cleared when its stream ids and their matches together exceed this number."""
 SPARE: Final = 64
 """How many unused patterns stay compiled. They are kept because a consumer often comes back soon."""
 
 
 class Patterns:
-    """Caches which patterns match each stream id. `wanted` is a live view of the patterns that have a listener."""
+    """Caches which patterns match each stream id.
+
+    `wanted` is a collection, kept up to date by the caller, of the patterns that have a listener.
+    """
 
     def __init__(self, wanted: Collection[str]) -> None:
         self._wanted = wanted
