@@ -1,6 +1,6 @@
-"""Bodies of HTTP responses that the server encodes and the client decodes with the same type.
+"""The types of HTTP response bodies that the server and the client share.
 
-Bodies that contain events are not shared, because the client decodes their payloads only when they are used.
+Bodies that contain events are not shared, because the client decodes event payloads lazily.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Attended(msgspec.Struct, frozen=True):
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """The position up to which the subscription has settled all its events."""
+    """A subscription's checkpoint: the position up to which it has finished with all events."""
 
     checkpoint: int
 

@@ -59,12 +59,14 @@ class Timekeeper(Protocol):
 class PeerTransport:
     """The connections of one node. All methods must be called on the thread of its event loop.
 
-    `hello` returns this node's hello. `refusal` returns why a node may not be a peer, or None if it may. `received`
-    gets each message with its sender, and may raise FrameError for an invalid one, which closes the connection.
-
-    `seen` is called for every authenticated hello, `lost` when a peer's process has ended, `broken` when a connection
-    broke, `refused` when a peer refuses this node, and `duplicate` when another process has this node's name. `http`
-    and `enrol` create the handlers for the other protocols on the port. `timekeeper` exchanges the time with each ping.
+    - `hello` returns the handshake message that this node sends.
+    - `refusal` returns why a node may not be a peer, or None if it may.
+    - `received` gets each message with its sender. Raising FrameError closes the connection.
+    - `seen` is called for every authenticated handshake.
+    - `lost` is called when a peer's process has ended, and `broken` when a connection broke.
+    - `refused` is called when a peer refuses this node, and `duplicate` when another process has this node's name.
+    - `http` and `enrol` create the handlers for the other protocols on the port.
+    - `timekeeper` exchanges the time with each ping.
     """
 
     def __init__(
@@ -198,7 +200,7 @@ class PeerTransport:
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
         """Look for a second connected process that uses the same node id as `seen`.
 
-        Returns the tick of that process's latest message and its address, or None if there is no such process.
+        Returns (the value of `ticks` at its latest message, its address), or None if there is no such process.
         """
         found = [
             (self.ticks - link.silent_ticks, link.address)
@@ -309,7 +311,7 @@ class PeerTransport:
 
     def link_ready(self, link: Link) -> None:
         self._acceptor.proven(link)
-        # Log only outgoing connections. An incoming one may be just a probe, and its dialler logs it.
+        # Log only outgoing connections. An incoming one may be just a probe, and the other node logs it.
         if link.dialled:
             self._log_once(link, logging.INFO, f"connected to {_node_id(link)} at {link.address}")
 

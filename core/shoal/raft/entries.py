@@ -28,13 +28,13 @@ encode_configuration = msgspec.msgpack.encode
 class LogStart(msgspec.Struct):
     """The state of the log at startup, as read from the journal.
 
-    `terms` lists (first index, term) for each run of entries with the same term, starting at `first_index`.
-    `configurations` lists (index, configuration) pairs, starting with the configuration in force at `applied`.
-    `entries` are the latest entries, without gaps.
+    - `terms` lists (first index, term) for each run of entries with the same term, starting at `first_index`.
+    - `configurations` lists (index, configuration) pairs, starting with the configuration in force at `applied`.
+    - `entries` are the latest entries, without gaps.
+    - `applied` is the last index applied to the databases, so it is known to be committed.
 
-    `applied` is the index of the last entry applied to the databases, so that entry is known to be committed. On a node
-    without a state machine, `applied` is the last index dropped from the journal, and there may be a gap between
-    `applied` and `entries`.
+    On a node without a state machine, `applied` is the last index dropped from the journal, and there may be a gap
+    between `applied` and `entries`.
     """
 
     first_index: int = 1
@@ -79,9 +79,9 @@ class LogView:
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def last_of_term_at_most(self, index: int, term: int) -> int:
-        """Return the highest index at or before `index` whose term is at most `term`.
+        """Return the highest index, up to `index`, whose entry has a term of at most `term`.
 
-        Beyond the returned index, this log cannot match another log whose entry `index` has `term`.
+        If another log has `term` at `index`, the two logs cannot match beyond the result.
         """
         index = min(index, self.last_index)
         while index >= self.first_index:
@@ -151,9 +151,9 @@ class LogView:
     def merge(self, prev_index: int, entries: Sequence[Entry]) -> None:
         """Merge a leader's entries into the log after `prev_index`, the index at which both logs agree.
 
-        Existing entries are kept, because they may have been acknowledged. Only an entry with a different term replaces
-        the log from its index on (paper, figure 2, AppendEntries 3). Raises ProtocolViolation if that would replace a
-        committed entry.
+        Existing entries are kept, because they may have been acknowledged. The log is truncated only where a new entry
+        conflicts with an existing entry's term (paper, figure 2, AppendEntries 3). Raises ProtocolViolation if the
+        existing entry is committed.
         """
         for offset, entry in enumerate(entries):
             if entry.index != prev_index + 1 + offset:

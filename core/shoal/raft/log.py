@@ -35,13 +35,14 @@ class HardState(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
-    """A Raft member, identified by its node id and the incarnation of its data directory.
+    """A Raft member, identified by its node id and `incarnation`, the random id of its data directory.
 
     A node whose data was erased has a new incarnation, and so is a different member.
 
-    `key_hash` is the SHA-256 of the member's public key (DER). Peers reach the member at `addresses` (`HOST:PORT`), and
-    clients at `url`. A learner has `voter` false and is promoted when it has caught up, unless `stays_learner` is set.
-    A witness votes and keeps entries but has no state machine.
+    - `key_hash` is the SHA-256 of the member's public key (DER).
+    - `addresses` (`HOST:PORT`) are for peers, and `url` is for clients.
+    - `voter` is false for a learner, which is promoted when it has caught up, unless `stays_learner` is set.
+    - A witness votes and keeps entries but has no state machine.
     """
 
     node_id: str
@@ -63,10 +64,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[Member, ...] = ()
     feature_level: int = 1
     retired_keys: bytes = b""
-    """The concatenated 8-byte hash prefixes of keys that are never accepted again.
+    """The keys that are never accepted again, as concatenated 8-byte prefixes of their hashes.
 
-    A key is retired when it is replaced or its member is removed. One prefix may be the group's history mark instead
-    (see shoal.raft.history).
+    A key is retired when it is replaced or its member is removed. One of the 8-byte values may be a history mark
+    instead of a key (see shoal.raft.history).
     """
 
     @property

@@ -128,7 +128,7 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
-    """Return `after`, with every key that `before` uses and `after` does not added to `retired_keys`.
+    """Return `after` with its `retired_keys` updated: keys that were in use only in `before` are added.
 
     The history mark (see shoal.raft.history) is kept even when `retired_keys` is full.
     """

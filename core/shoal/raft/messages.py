@@ -50,9 +50,9 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     """AppendEntries: the entries after (`prev_index`, `prev_term`), or none for a heartbeat (paper, figure 2).
 
-    `read_round` is the number of the latest heartbeat round in which the leader confirms its leadership for reads.
-    `timeout_ms` is the election timeout to use. `everywhere` is the highest index that all members with a state machine
-    have stored.
+    - `read_round` is the number of the leader's latest ReadIndex heartbeat round.
+    - `timeout_ms` is the election timeout to use.
+    - `everywhere` is the highest index that all members with a state machine have stored.
     """
 
     term: int
@@ -68,12 +68,11 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """The response to `Append`: the sender's log matches the leader's *and is durable* up to `matched`.
 
-    `rejected` is the `prev_index` that did not match, or 0. After a rejection, (`hint_index`, `hint_term`) is the last
-    entry at which the logs may agree. `preferred_timeout_ms` is the election timeout that the sender needs, given its
-    disk and network latency.
-
-    `incarnation` is the sender's incarnation. The leader uses it to ignore a node whose data was erased, because such a
-    node has forgotten its term.
+    - `rejected` is the `prev_index` that did not match, or 0.
+    - After a rejection, (`hint_index`, `hint_term`) is the last entry at which the logs may agree.
+    - `preferred_timeout_ms` is the election timeout that the sender needs, given its disk and network latency.
+    - `incarnation` identifies the sender's data directory. It lets the leader ignore a node whose data was erased, and
+      which has therefore forgotten its term.
     """
 
     term: int

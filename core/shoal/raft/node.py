@@ -380,7 +380,7 @@ class RaftNode:
         state = self._state
         if self._leading is None:
             return state.election_ms
-        # Skip the timeout for a stalled disk if this leader is the only voter or is already handing over.
+        # Wake up to check for a stalled disk only if there are other voters and no leadership transfer is under way.
         if self.is_alone or self._leading.target is not None:
             return self._leading.deadline_ms
         return min(self._leading.deadline_ms, self._persisting_since_ms + state.timeout_ms)

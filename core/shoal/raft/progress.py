@@ -33,10 +33,10 @@ class Progress:
         self.matched = 0
         self.next_index = next_index
         self.probing = False
-        """Whether a probe is in flight, or entries for one are being fetched."""
+        """Whether a probe is in flight or is waiting for its entries to be read from the journal."""
         self.last_seen_ms = now_ms
         self.moved_ms = now_ms
-        """The time of the latest progress: `matched` advanced, or entries were sent into an empty pipeline."""
+        """When `matched` last advanced, or when entries were last sent while none were in flight."""
         self.preferred_timeout_ms = 0
         self.read_round = 0
         self.announced_commit = 0

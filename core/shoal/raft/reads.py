@@ -25,7 +25,7 @@ class Reads:
         self._round_number = 0
         self._round_index = 0
         self._asked: dict[int, tuple[str, int, int]] = {}
-        """Maps the message id of each request in flight to the leader to (leader, read id, time sent)."""
+        """The pending requests to the leader: maps each message id to (leader, read id, time sent)."""
         # Start at a random id, so that a response to a request from before a restart matches no new request.
         self._next_id = state.random.getrandbits(62)
         self.states: list[ReadState] = []

@@ -183,7 +183,7 @@ class Replication:
         )
 
     def announce_commit(self) -> None:
-        """Send the commit index to each member that stores entries which it does not know to be committed."""
+        """Send the commit index to each member that has not yet been told that its entries are committed."""
         for node_id, progress in self.progress.items():
             if self._misses_commit(progress):
                 self._send(node_id, progress, [], progress.matched)

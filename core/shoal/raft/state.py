@@ -1,7 +1,7 @@
 """The state shared by all parts of the core: term, vote, role, log, time and outgoing messages.
 
-A message that reveals a term or vote may be sent only once these are durable (paper, figure 2: "updated on
-stable storage before responding"). While the hard state is unsaved, messages are therefore queued in `after`.
+The term and vote must be durable before a message reveals them (paper, figure 2: "updated on stable storage before
+responding"). Until then, messages wait in the list `after`.
 """
 
 from __future__ import annotations

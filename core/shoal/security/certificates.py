@@ -39,7 +39,7 @@ ROOTS_MAX: Final = 4
 HOSTS_MAX: Final = 32
 """The maximum number of names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
-"""The prefix of everything that `vouch` signs, which keeps a statement from being mistaken for a certificate."""
+"""The prefix of all data that `vouch` signs. It keeps that data from being mistaken for a certificate."""
 
 
 class CertificateError(ValueError):
@@ -150,7 +150,7 @@ def key_hash_of(key_pem: bytes) -> bytes:
 
 
 def cluster_of(ca_pem: bytes) -> str:
-    """Return the cluster id that all the authorities in `ca_pem` must share. Raises CertificateError."""
+    """Return the cluster id of the authorities in `ca_pem`. Raises CertificateError, also if their ids differ."""
     clusters = {_cluster_of(root) for root in _roots(ca_pem)}
     if len(clusters) != 1:
         raise CertificateError(f"the authorities belong to several clusters: {', '.join(sorted(clusters))}")

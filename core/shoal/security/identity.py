@@ -137,9 +137,11 @@ def issue(
 ) -> None:
     """Create a node's key and certificate with a local authority, to provision a board before its first start.
 
-    `ca_pem` holds the authorities to trust, if there are several. `hosts` are the names and addresses that clients use
-    over HTTPS, in addition to those from `own_hosts`. The names in an existing certificate are kept. An existing key is
-    kept unless `renew` is set. Blocks. Raises OSError, CertificateError.
+    - `ca_pem` holds the authorities to trust, if there are several.
+    - The certificate covers `hosts`, the defaults from `own_hosts`, and the names in any existing certificate.
+    - An existing key is kept unless `renew` is set.
+
+    Blocks. Raises OSError, CertificateError.
     """
     before = directory / CERTIFICATE_FILE
     known = hosts_of(before.read_bytes()) if before.exists() else ()

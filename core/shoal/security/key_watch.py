@@ -33,9 +33,11 @@ def stamp_of(files: Sequence[Path]) -> Stamp:
 class KeyWatch(Generic[T]):
     """Watches key and certificate files, and calls `use` with the result of `load` whenever they change.
 
-    `load` runs in a thread. If `load` or `use` raises ConfigError, the error is logged once and the previous result
-    stays in use. `loaded` is the `stamp_of` value of the files already in use, and defaults to their stamp when `run`
-    starts. Start `run` as a supervised task.
+    - `load` runs in a thread.
+    - If `load` or `use` raises ConfigError, the error is logged once and the previous result stays in use.
+    - `loaded` is the `stamp_of` value of the files already in use. By default it is computed when `run` starts.
+
+    Start `run` as a supervised task.
     """
 
     def __init__(

@@ -20,7 +20,7 @@ _FORMAT: Final = 1
 
 
 class TokenRecord(msgspec.Struct, frozen=True):
-    """How far this node's tokens are in sync with the cluster's.
+    """The state of the synchronisation between this node's tokens and the cluster's.
 
     `index` is the log entry that last changed the cluster's tokens, or 0 if none has.
     """

@@ -155,9 +155,9 @@ class TokenFile:
             raise NotFound(f"no token has the id {token_id!r}", token=token_id)
 
     def share(self, step: Callable[[Sequence[Token] | None, TokenRecord], Shared]) -> Shared:
-        """Merge these tokens with the cluster's by calling `step`, and store the result durably.
+        """Merge this file's tokens with the cluster's, and store the result durably. Raises ConfigError.
 
-        `step` receives None if there is no file. Raises ConfigError.
+        The callback `step` does the merge. It receives the tokens (None if there is no file) and the `TokenRecord`.
         """
         with self._locked():
             held = None if self._stamp() is None else self.tokens()
@@ -180,8 +180,8 @@ class TokenFile:
     def _note_revoked(self, token_id: str) -> None:
         """Add a revoked token's id to the `TokenRecord`, so that the revocation is sent to the cluster.
 
-        The record may lack the id after a power cut. `tokens.json` cannot be relied on instead, because it may be
-        removed.
+        After a power cut the record may not list the id yet. Updating only `tokens.json` would not be enough, because
+        that file may be removed.
         """
         record = load_record(self.path.parent)
         if record is not None:

@@ -71,8 +71,8 @@ class JsonFormatter(logging.Formatter):
 class PrintingHandler(logging.Handler):
     """Writes log lines in its own thread, because a pipe or a terminal may block for a long time.
 
-    Repeated lines above level debug are rate limited, and the next similar line reports how many were suppressed. If
-    the buffer is full or a write fails, lines are lost, and the next line that can be written reports how many.
+    - Repeated lines are rate limited, except at debug level. The next similar line reports how many were suppressed.
+    - If the buffer is full or a write fails, lines are lost. The next line written reports how many.
     """
 
     def __init__(self) -> None:

@@ -18,7 +18,7 @@ _TURNS: Final = 4
 
 
 class ServiceManager:
-    """The service manager that `environ` names.
+    """Sends reports to the service manager, whose socket is given by the environment variables in `environ`.
 
     `turn_s` is the interval between reports in seconds, or None if there is no service manager.
     """

@@ -185,7 +185,7 @@ class Shoald:
             await asyncio.to_thread(stand_alone, config.data_dir)
 
     async def _restore_time(self) -> None:
-        """Restore the clock reading that this node received before `shoald` restarted, and persist future readings."""
+        """Restore the time that this node had learned before `shoald` restarted, and save later updates to disk."""
         directory, clock, helper = self._config.data_dir, self._node.clock, self._node.helper
         boot = await asyncio.to_thread(boot_id)
         clock.restore(await asyncio.to_thread(read_time, directory, boot))

@@ -62,9 +62,10 @@ def _end(number: int, _frame: FrameType | None) -> None:
 class Daemon:
     """Runs a node as a system service.
 
-    SIGTERM or SIGINT sets `stop`, and a second such signal ends the process immediately. SIGHUP reopens the log file
-    and reloads certificates, keys and tokens. `ready` is called with the line to print when the node is ready.
-    `manager` is sent status reports. It is also sent watchdog messages, as long as the event loop and the disk respond.
+    - SIGTERM or SIGINT sets `stop`. A second such signal ends the process immediately.
+    - SIGHUP reopens the log file and reloads certificates, keys and tokens.
+    - `ready` is called with the line to print when the node is ready.
+    - `manager` receives status reports, and also watchdog messages while the event loop and the disk respond.
     """
 
     def __init__(self, ready: Callable[[str], None], log_files: LogFiles, manager: ServiceManager) -> None:

@@ -108,7 +108,7 @@ class Opened(msgspec.Struct):
     witness: bool = False
     rebuilding: bool = False
     last_event_us: int = 0
-    """The best known time of the last event, or 0 if there are no events."""
+    """The time of the last event, with clock corrections applied, or 0 if there are no events."""
 
     @property
     def applied(self) -> int | None:
@@ -252,7 +252,7 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
 
 
 def _others_have_all(journal: Journal) -> bool:
-    """Return whether some other voter is not a witness, so that the databases can be copied from the cluster."""
+    """Return whether another voter has databases that this node could copy. Witnesses have none."""
     own = journal.identity.node_id
     return any(m.voter and not m.witness and m.node_id != own for m in journal.configuration.members)
 
@@ -394,9 +394,13 @@ def new_identity(config: Config, entropy: Callable[[int], bytes]) -> Identity:
 def remove_orphans(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
     """Remove the store files that the catalogue does not list, and return their paths.
 
-    A file is orphaned if the node stopped just after its store was dropped, or lost power before the store's creation
-    was committed. In the second case the leader resends the store's entries, and they must be applied to an empty file.
-    `others` are the stores' separate directories, where the files of other nodes are left alone.
+    A file is orphaned in two cases:
+
+    - The node stopped just after the store was dropped.
+    - Power failed before the store's creation was committed. The leader then resends the store's entries, which must be
+      applied to an empty file.
+
+    `others` are additional directories to search. Files there that belong to other nodes are kept.
     """
     elsewhere = (path for directory in others for path in directory.glob("*-*.db"))
     found = {

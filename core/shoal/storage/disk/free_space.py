@@ -27,9 +27,10 @@ _log = logging.getLogger(__name__)
 class FreeSpace:
     """Monitors the free space on one node's disk.
 
-    `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume. Appends stop
-    while the reserve file is missing, because there would be nothing to release if SQLite then filled the disk. If
-    no reserve is configured, appends resume once `needed_bytes`, the size of a journal segment, are free.
+    `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume.
+
+    - Appends stop while the reserve file (see `Reserve`) is missing, because a full disk could then not be relieved.
+    - If no reserve is configured, appends resume once a journal segment (`needed_bytes`) fits on the disk.
     """
 
     def __init__(

@@ -1,7 +1,9 @@
 """Locates the generations of a node's databases. A generation is one complete set of database files.
 
-`db/CURRENT` names the generation in use. A store can be configured with a separate directory. There, the first
-generation is at the top level, as in releases without Raft snapshots, and later ones are in subdirectories `g<number>`.
+`db/CURRENT` names the generation in use.
+
+If a store is configured with its own directory, the first generation is directly in that directory, for compatibility
+with older releases. Later generations are in subdirectories `g<number>`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from shoal.storage.disk.files import Files
 CURRENT = "CURRENT"
 FIRST_GENERATION = "g1"
 NO_GENERATION = "g0"
-"""Stands for the previous generation when a generation is installed in a directory that has none yet."""
+"""A placeholder for the name of the previous generation, used when installing the first set of databases."""
 RESTORING = "restoring"
 """The content of the CURRENT file while a backup is being restored."""
 _GENERATION = re.compile("g[0-9]+")
@@ -51,7 +53,7 @@ class Places(msgspec.Struct, frozen=True):
         return self.directory(generation) if own is None else _under(own, generation)
 
     def others(self, generation: str) -> list[Path]:
-        """Return the directories of `generation` for the stores that are configured with their own directory."""
+        """Return the directories that hold `generation` for stores that have their own directory."""
         return [_under(each, generation) for each in self.other_directories]
 
 

@@ -1,8 +1,10 @@
-"""The writer's side of storage: catalogue, one database per store, lazy commits, recovery, truncation.
+"""Writes to the SQLite databases: the catalogue, which lists the stores, and one database per store.
 
-Everything in `Engine` runs on the writer thread, or without concurrency while the node opens. Two ordering
-rules make it safe: an entry is in the journal before it is applied here, and a journal segment is deleted
-only after a `wal_checkpoint` has synced the commits that cover it.
+Everything in `Engine` runs on the writer thread, or without concurrency while the node opens. Two ordering rules make a
+crash safe:
+
+- An entry is in the journal before it is applied here.
+- A journal segment is deleted only after a `wal_checkpoint` has synced the effects of its entries.
 """
 
 from __future__ import annotations
@@ -125,9 +127,9 @@ class Engine:
         self.bytes_pending = 0
         self.commits = 0
         self.copied_after = MAX_VERSION
-        """While the databases are being copied or a copy is being installed, the last entry that the copy surely has.
+        """The index of the last entry that a database copy in progress is sure to contain.
 
-        The journal must keep all later entries. At other times the value is `MAX_VERSION`.
+        The journal must keep all later entries. The value is `MAX_VERSION` unless a copy is being made or installed.
         """
 
     @property
@@ -179,14 +181,14 @@ class Engine:
         return self.file_of(name, self.created[name])
 
     def file_of(self, name: str, created_index: int) -> Path:
-        """Return the path of the store that the entry at `created_index` created. Safe to call from any thread."""
+        """Return the path of a store, given the index of the entry that created it. Safe to call from any thread."""
         return self._store_directory(name) / store_file(name, created_index)
 
     # -- recovery --------------------------------------------------------------------------------
 
     @property
     def oldest_applied(self) -> int:
-        """The entry after which the journal must be replayed."""
+        """The lowest applied index of any database. Replay of the journal must start after this index."""
         return min([self.catalog.applied_index, *(store.db.applied_index for store in self.stores.values())])
 
     @property
@@ -214,8 +216,8 @@ class Engine:
     def replay(self, records: Iterable[Record], level: int = FIRST_LEVEL) -> int:
         """Apply the journal entries that the databases lack, and return the number of entries.
 
-        Each command is decided again, with the same outcome as the first time. `level` is the active feature level
-        before the first entry. Raises StorageError if an entry is missing.
+        The state machine evaluates each command again, with the same outcome as the first time. `level` is the active
+        feature level before the first entry. Raises StorageError if an entry is missing.
         """
         count = 0
         for record in records:
@@ -265,14 +267,14 @@ class Engine:
                     state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
                 )
             except ShoalError:
-                continue  # the command was also refused when it was first decided
+                continue  # the command was also refused when it first ran
             if decision.change is not None:
                 self._apply_changes(store, [decision.change], state)
 
     # -- applying --------------------------------------------------------------------------------
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
-        """Apply decided entries in the open transaction, batching the changes for each store."""
+        """Write the changes of `entries` in the open transaction, batched by store."""
         together: dict[str, StoreChanges] = {}
         for entry in entries:
             if entry.configuration is not None:
@@ -300,9 +302,9 @@ class Engine:
     def raise_file_level(self, level: int) -> None:
         """Durably mark the database files with feature level `level`, so that older releases refuse to open them.
 
-        A release that lacks the level would apply new entries by the old rules and diverge. The leader therefore marks
-        its files before it proposes the level. The catalogue is marked first. After a power cut, the next start marks
-        the remaining stores.
+        An older release would apply new entries by the old rules and diverge. The leader therefore marks its files
+        before it proposes raising the cluster's level. The catalogue is marked first, so that after a power cut the
+        next start can mark the remaining stores.
         """
         if level <= self.file_level:
             return
@@ -461,7 +463,7 @@ class Engine:
             database.close_replaced()
 
     def fetch(self, needs: Iterable[Need]) -> dict[str, ReadSet]:
-        """Fetch read sets through the writer's connections, which also see uncommitted rows."""
+        """Fetch the data that `needs` request, through the writer's connections, which see uncommitted rows."""
         return {
             need.store: fetch_one(self.stores[need.store].connection, need)
             for need in needs

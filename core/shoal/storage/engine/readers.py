@@ -267,7 +267,7 @@ class StoreReaders:
             connection.close()
 
     def fetch(self, need: Need) -> ReadSet:
-        """Fetch the committed state that deciding a command needs (its read set). Runs on a reader thread."""
+        """Fetch the committed data that the state machine needs to evaluate a command. Runs on a reader thread."""
         connection, idle = self._take()
         try:
             with _one_snapshot(connection):
@@ -323,11 +323,11 @@ class _EngineFetch(Protocol):
 
 
 class ReadSetFetcher:
-    """Fetches the stored state that the state machine needs to decide commands.
+    """Fetches the stored data that the state machine needs to evaluate commands.
 
-    The workers `pool` and `conditions` do nothing else, so client reads cannot delay them. An append condition first
-    runs on the single thread of `conditions`. If it exceeds `BRIEF_MS`, it is restarted on the store's readers, so that
-    it does not delay other conditions.
+    `pool` and `conditions` are dedicated workers, so client reads cannot delay them. The query of an append condition
+    first runs on the single `conditions` thread. If the query takes longer than `BRIEF_MS`, it is restarted on the
+    store's readers, so that it does not delay other queries.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Reads from a store's file the state needed to decide a command, both for new commands and during replay."""
+"""Reads the data that the state machine needs from a store's file, for new commands and during replay."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from shoal.types import MAX_VERSION, Query
 class SqlView:
     """A store's state as of the last applied entry, read directly from the writer's connection.
 
-    Accessing the connection flushes buffered rows, so methods avoid it when the answer is in memory, as it is for
-    acknowledgements of a subscription's events.
+    Accessing the connection flushes buffered rows, so methods answer from memory when they can. For example, an
+    acknowledgement of a subscription's events needs no SQL.
     """
 
     def __init__(self, store: StoreDb) -> None:

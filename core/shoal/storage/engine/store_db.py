@@ -1,4 +1,4 @@
-"""Applies decided changes, in order, to one store's SQLite file, and serves reads on the writer's connection.
+"""Writes the state machine's changes to one store's SQLite file, and serves reads on the writer's connection.
 
 Everything here runs on the writer thread, or without concurrency during recovery. Rows are inserted with multi-row
 statements, so apsw releases the GIL once per statement instead of once per row. Reacquiring the GIL is what limits
@@ -126,7 +126,7 @@ class StoreDb:
 
     @property
     def last_event_us(self) -> int:
-        """The best known time of the last event, or 0 in an empty store."""
+        """The time of the last event, with clock corrections applied, or 0 in an empty store."""
         try:
             return queries.last_event_us(self.db.connection) or self.state.epoch_us
         except apsw.CorruptError:  # the next read or write of events reports the damage
@@ -358,7 +358,7 @@ class StoreDb:
             if head.deletion is not None:
                 keep_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        execute(  # Delete each snapshot at a removed version if it was saved before that version's event.
+        execute(  # Delete a removed version's snapshot if the snapshot is older than that version's event.
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
             (change.stream_id, head.visible_from, number),
@@ -367,7 +367,7 @@ class StoreDb:
         self._begin_to_reclaim(number, head)
 
     def _free(self, ids: Iterable[tuple[str, bytes | str]]) -> None:
-        """Remove the remaining rows of deleted events whose ids are being reused."""
+        """Free the ids of deleted events for reuse, by removing any rows that those events still have."""
         for stream_id, event_id in ids:
             number = self._one("SELECT id FROM stream WHERE name=?", stream_id)
             forget_id(self.db.connection, number, event_id)
@@ -392,7 +392,7 @@ class StoreDb:
     def _reclaim_from(self, number: int, head: Head | None) -> bool:
         """Remove a batch of a stream's deleted events. Returns whether more may remain.
 
-        Once a tombstoned stream has no events left, a batch of its retained event ids is removed too.
+        Once a tombstoned stream has no events left, this also removes a batch of the event ids kept for deduplication.
         """
         if head is None:
             return False

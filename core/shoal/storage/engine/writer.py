@@ -1,8 +1,10 @@
-"""The writer's queue, which applies decided entries to SQLite in the background and commits when due.
+"""The writer's queue, which applies log entries to SQLite in the background and commits when due.
 
-The writer also vacuums: it returns the disk space of deleted rows and of WALs to the file system in small steps. Each
-commit first removes some rows of deleted streams (`StoreDb.reclaim`), and later releases the freed pages
-(`Database.release_free_pages`). After a period without appends, the WALs are truncated too.
+The writer also vacuums, which returns disk space to the file system in small steps:
+
+- Each commit removes some rows of deleted streams (`StoreDb.reclaim`).
+- The freed pages are released later (`Database.release_free_pages`).
+- The WALs are truncated after a period without appends.
 """
 
 from __future__ import annotations
@@ -40,9 +42,12 @@ QUIET_S = 30.0
 class Writer:
     """Owns the writer thread's queue. Implements `shoal.store.common.ports.Applier`.
 
-    The callbacks run on the event loop. `committed` receives a report after each commit. `resumed` is called when a
-    large backlog has drained, `failed` when the databases cannot continue, and `full` when the disk filled up and the
-    reserve was released.
+    The callbacks run on the event loop:
+
+    - `committed` receives a report after each commit.
+    - `resumed` is called when a large backlog has drained.
+    - `failed` is called after a fatal database error.
+    - `full` is called when the disk filled up and the reserve file was deleted.
     """
 
     def __init__(
@@ -87,7 +92,7 @@ class Writer:
         return self._taken - self._done
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
-        """Queue decided entries for the writer thread, and start the commit timer."""
+        """Queue `entries` for the writer thread, and start the commit timer."""
         rows = sum(map(_rows_of, entries))
         self._taken += rows
         self._last_index = entries[-1].index
@@ -306,7 +311,7 @@ def frees_much(engine: Engine) -> bool:
 
 
 def has_large_wals(engine: Engine) -> bool:
-    """Return whether truncation would free space, because a WAL is large or a database has released pages."""
+    """Return whether a truncating checkpoint would free disk space, in a large WAL or in a database file."""
     return any(database.shrunk or database.wal_bytes() > IDLE_WAL_BYTES for database in engine.databases())
 
 

@@ -44,7 +44,7 @@ class _Segment(msgspec.Struct):
     last_index: int
     end: int
     lowest: int = NO_INDEX
-    """The lowest entry index in this segment. It supersedes entries at or after that index in earlier segments."""
+    """The lowest entry index in this segment. In earlier segments, entries from this index on are obsolete."""
 
 
 class JournalStats(msgspec.Struct):
@@ -283,7 +283,7 @@ class Journal:
         self.drop_through(index)
 
     def _replace(self, index: int, term: int, configuration: Configuration, configuration_index: int) -> None:
-        """Start a segment whose header says that the log begins after `index`, which makes older segments stale."""
+        """Start a segment whose header says that the log begins after `index`. Older segments become stale."""
         head = msgspec.structs.replace(
             self._next_head(self._segment_bytes),
             first_index=index + 1,

@@ -65,8 +65,10 @@ def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Br
 def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
     """Return the FROM clauses, with their arguments, that find the events matching `item`.
 
-    Each clause scans one index range. There is either one clause for the item's rarest tag, or one for each of its
-    types, whichever covers fewer events.
+    Each clause scans one index range. Of these two plans, the one that scans fewer events is used:
+
+    - a single clause for the item's rarest tag
+    - one clause for each of the item's types
     """
     types = _numbers(connection, "type", item.types)
     tags = _numbers(connection, "tag", item.tags)
@@ -87,10 +89,9 @@ def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
 
 
 def _having_tags(driver: str, tags: Sequence[int]) -> tuple[str, str, tuple[int, ...]]:
-    """Return the joins, the condition and their arguments that select events with all of `tags`.
+    """Return (joins, condition, arguments): the SQL that limits a query to events with all of `tags`.
 
-    SQLite joins at most 64 tables. So only the rarest tags get a join each, and a subquery checks the others by
-    counting how many of them the event has.
+    SQLite joins at most 64 tables, so only the rarest tags get a join each. A counting subquery checks the rest.
     """
     joined, counted = tags[:_JOINED_TAGS], tags[_JOINED_TAGS:]
     joins = "".join(

@@ -1,7 +1,7 @@
 """Queries on a store's SQLite file. Each is an index range scan, whatever the size of the store.
 
-Every function takes a connection, and bounds that delimit the part of the store that SQLite serves. The
-in-memory tail serves the rest. Rows have the field order of `shoal.types.Event`.
+The newest events are served from memory, so callers pass bounds that say which part to read from SQLite. Rows have the
+field order of `shoal.types.Event`.
 """
 
 from __future__ import annotations
@@ -63,10 +63,10 @@ SCAN_ROWS = 20_000
 The page's `next` cursor points past the scanned rows.
 """
 SCOPED_POSITIONS = 100_000
-"""The number of positions searched per page when a token limited to some streams reads by type or tag.
+"""The number of positions searched per page in a read by type or tag, if the token allows only some streams.
 
-The search must be bounded because the type and tag indexes also list the events of all other streams. Counting index
-entries instead of positions would let the `next` cursor reveal how many of those events match.
+A limit is needed because the type and tag indexes also list the events of forbidden streams. The limit is in positions,
+not index entries, so that the `next` cursor does not reveal how many forbidden events match.
 """
 
 
@@ -83,7 +83,7 @@ def head(connection: apsw.Connection, stream_id: str) -> Head | None:
 
 
 def last_event_us(connection: apsw.Connection) -> int | None:
-    """Return the best known time at which the last event was recorded, or None if there are no events."""
+    """Return when the last event was recorded, with clock corrections applied, or None if there are no events."""
     row = connection.execute(
         f"SELECT {CLOCK_US} FROM event e ORDER BY e.position DESC LIMIT 1"  # noqa: S608 - a constant
     ).fetchone()
@@ -163,9 +163,9 @@ def stream_rows_within(
 
 
 def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
-    """Describe what removing the stream's versions `low` to `high` would remove.
+    """Summarise a stream's events with versions `low` to `high`, in preparation for removing them.
 
-    The result has the total size of those events, and their last position overall, per type and per tag.
+    The result has their total size, their highest position, and their highest position for each type and tag.
     """
     chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
     arguments = (stream_id, low, high)
@@ -244,13 +244,13 @@ def first_match(
 ) -> Hit | None:
     """Return the first readable event from position `low` to `high` that matches `query`, or None.
 
-    If no readable event matches, the result may refer to a removed event that could have matched.
+    If no readable event matches, the result may refer to a removed event that could have matched. The search covers
+    ever wider ranges of positions, so an early match is cheap.
 
-    Two arguments describe changes that are not in the file yet. `hidden` maps each newly deleted stream to its first
-    readable version, and `removed` describes newly removed events.
+    Two arguments describe changes that are not in the file yet:
 
-    The search covers ever wider ranges of positions, so for each query item the cost depends on the distance to the
-    match.
+    - `hidden` maps each newly deleted stream to its first readable version.
+    - `removed` describes newly removed events.
     """
     selection = EventFilter(query=query, system=True)
     (last,) = connection.execute("SELECT max(position) FROM event").fetchone() or (None,)
@@ -271,9 +271,10 @@ def first_match(
 def removed_match(
     connection: apsw.Connection, query: Query, after: int, more: Removed = NOTHING_REMOVED
 ) -> int | None:
-    """Return the last position above `after` at which the query may match a removed event, or None.
+    """Return the highest position at which a removed event may have matched `query`.
 
-    `more` describes removals that are not in the file yet.
+    Returns None if there is no such position greater than `after`. `more` describes removals that are not in the file
+    yet.
     """
     if not has_deletions(connection):
         return None
@@ -354,10 +355,10 @@ def snapshots(
     version: int | None,
     latest: bool,  # noqa: FBT001 - called through a queue, by position
 ) -> list[Snapshot]:
-    """Return a stream's snapshots in ascending order, ignoring those from before it was last recreated.
+    """Return a stream's snapshots in ascending order, ignoring any from before the stream was last recreated.
 
-    With `latest`, return only the latest snapshot, at or before `version` if that is given. Without `latest`, return
-    the snapshot at exactly `version`, or all snapshots if `version` is None.
+    - If `latest` is set, only the latest snapshot is returned, and `version` is an optional upper bound.
+    - Otherwise, `version` selects exactly one version, or all versions if it is None.
     """
     found = head(connection, stream_id)
     if found is not None and not found.live:
@@ -388,10 +389,10 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
 
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
-    """Return the latest snapshot at or before version `last` that was saved after the event of its version.
+    """Return the latest snapshot, up to version `last`, that covers the event with the same version.
 
-    The order is read from the timestamps: the state machine gives each event a later timestamp than all snapshots saved
-    before the event.
+    A snapshot covers the event only if it was saved after the event. Timestamps show the order, because the state
+    machine gives each event a later timestamp than all earlier snapshots.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:
@@ -434,9 +435,9 @@ def parked_positions(
 def parked_in_range(
     connection: apsw.Connection, name: str, after: int, through: int, count: int
 ) -> dict[int, str]:
-    """Map the position of each parked event after `after` and up to `through` to the event's stream.
+    """Return {position: stream} for up to `count` parked events of subscription `name`.
 
-    At most `count` events of subscription `name` are included. Events that are being replayed are left out.
+    Only positions in the range (`after`, `through`] are included. Events that are being replayed are left out.
     """
     rows = connection.execute(
         "SELECT position, stream FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
@@ -447,9 +448,9 @@ def parked_in_range(
 
 
 def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
-    """Return the position of the earliest parked event that precedes the one at `position` in the same stream.
+    """Given the parked event at `position`, return the position of the first parked event in its stream.
 
-    Events that are being replayed are ignored. Returns None if there is no such event.
+    Returns None if no parked event of that stream precedes `position`. Events that are being replayed are ignored.
     """
     first: int | None = connection.execute(
         "SELECT min(position) FROM parked WHERE subscription = ?1 AND position < ?2 AND NOT replaying "
@@ -460,7 +461,7 @@ def parked_before(connection: apsw.Connection, name: str, position: int) -> int 
 
 
 def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
-    """Return (position, stream, failure count) for each parked event after `after` that is being replayed."""
+    """Return (position, stream, failure count) of the parked events being replayed, past position `after`."""
     rows: list[tuple[int, str, int]] = [
         *connection.execute(
             "SELECT position, stream, attempts FROM parked INDEXED BY parked_replaying "

@@ -112,7 +112,7 @@ def _grouped_json(
     texts = ", ".join(f"{_text_at(each)} AS {name}" for name, each in paths.items())
     numbers = ", ".join(f"{_number_in(name)} AS {name}" for name in paths)
     # OFFSET keeps SQLite from merging the subqueries, which would repeat the JSON extraction at each use of a value.
-    # max() takes no tuples, so `last` encodes a `Value` as text with the same sort order.
+    # SQL's max() cannot compare tuples, so the `last` column encodes a `Value` as text with the same sort order.
     sql = f"""
         WITH texts AS (
             SELECT {events.time} - :start_us AS offset_us, e.position, {texts}

@@ -50,8 +50,8 @@ LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.va
 class _IndexPart(NamedTuple):
     """A part of the type index or the stream index.
 
-    The part consists of the index entries whose `column` equals `number` and whose `key` column lies in one of
-    `ranges`. The ranges are in descending order.
+    `column` and `key` are column names. The part selects the index entries where `column` = `number` and `key` is in
+    one of `ranges`. The ranges are in descending order.
     """
 
     column: str
@@ -111,14 +111,14 @@ def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list
 def _index_parts(
     connection: apsw.Connection, query: SeriesQuery, ranges: list[range], only: str
 ) -> list[_IndexPart]:
-    """Return the parts of the stream index and the type index to choose from. Each covers the whole series."""
+    """Return the alternative index parts (by stream, by type), any one of which finds all events of the series."""
     parts = []
     if query.stream_id is not None:
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
         versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        # Use only the stream index. The type index also lists events outside the token's scope, and skipping them may
-        # be what made the exact query too slow.
+        # The exact query was too slow, so use only the stream index. The type index may have been the cause, because it
+        # also lists events that the token may not read.
         if only and query.only_sample:
             return parts
     if query.event_type is not None:
@@ -151,7 +151,7 @@ def _cost(connection: apsw.Connection, positions: Sequence[int]) -> int:
 
 
 def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[int]:
-    """Sample positions evenly over the index, then add more in the gaps that cover much of the time span."""
+    """Sample positions evenly over the index, then sample again where neighbouring samples are far apart in time."""
     sql = (
         f"SELECT min({part.key}) FROM event INDEXED BY event_by_{part.column} "  # noqa: S608 - constants
         f"WHERE {part.column} = :number AND {part.key} >= :low{part.only}"
@@ -170,7 +170,7 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
 
     The result is thinned out evenly until its events fit in `SAMPLE_BYTES`.
     """
-    # Stop each search at the previous key, so that the entries that `part.only` excludes are scanned only once.
+    # Stop each search at the previous key, so that no excluded index entry is scanned twice.
     newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
     sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
     gaps = json.dumps([*pairwise([0, *sorted(keys)])])

@@ -20,7 +20,7 @@ _SAFE_FROM = (3, 51, 3)
 STEP_PAGES = 256
 """How many pages are returned to the file system in one step, which takes the writer thread a few milliseconds."""
 LEAST_PAGES = 64
-"""A file starts to shrink only when it has more surplus free pages than this."""
+"""A file starts to shrink only when `surplus_pages` exceeds this number."""
 KEPT_SHARE = 8
 """A file keeps one free page for every KEPT_SHARE used pages, for future rows.
 
@@ -36,14 +36,16 @@ def require_safe_sqlite(version: str = "") -> None:
 
 
 class Database:
-    """A SQLite file with a lazily committed transaction. Call `begin` before each write, and `commit` later.
+    """A SQLite file whose write transaction stays open across many writes. Use it from one thread at a time.
 
-    `applied_index` and `applied_term` identify the last entry whose effects are committed. They are written in the same
-    transaction as those effects. `durable_index` is the last entry known to be synced.
+    Call `begin` before each write, and `commit` later.
 
-    Entries up to `begins_after` cannot affect the file. For example, a store created by entry 54 needs no older entry,
-    even if power failed before its first commit. `schema` is the minimum number of migrations to apply, or None for
-    all. Use a database from one thread at a time.
+    - `applied_index` and `applied_term` identify the last log entry whose effects are committed. They are written in
+      the same transaction as those effects.
+    - `durable_index` is the last entry known to be synced.
+    - `begins_after` is the last entry that predates the file. No entry up to it needs replaying, even if power failed
+      before the file's first commit.
+    - `schema` is the minimum number of migrations to apply, or None for all.
     """
 
     def __init__(
@@ -169,7 +171,7 @@ class Database:
     def has_much_free(self) -> bool:
         """Whether the file has enough free pages to make reclaiming them worthwhile.
 
-        If the file can shrink only by being copied, at least a quarter of its pages must be free.
+        A file without auto-vacuum must be copied to shrink, so at least a quarter of its pages must be free.
         """
         least = (
             LEAST_PAGES

@@ -1,8 +1,11 @@
 """The tables for streams that were soft-deleted or whose oldest events were removed.
 
-The rows of such events are removed gradually. These tables keep the value from which the stream's hash chain continues.
-For a limited time they also keep the event ids (shoal.model.machine.deleted_ids). A file at feature level 1 has none of
-these tables, and the rows of its soft-deleted events are not removed.
+The rows of deleted events are removed gradually. These tables keep what is still needed afterwards:
+
+- the hash from which the stream's hash chain continues
+- the event ids, for a limited time (shoal.model.machine.deleted_ids)
+
+A file at feature level 1 has none of these tables, so it keeps the rows of soft-deleted events.
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ FORGET_IDS: Final = 5_000
 _BATCH_IDS: Final = 50
 """The number of ids per INSERT.
 
-The event loop can take the GIL while a statement runs, and a single-row statement would end too soon for that.
+The GIL is released while a statement runs. A single-row statement would end before the event loop could take it.
 """
 _UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
@@ -102,9 +105,9 @@ def keep_deletion(
 def keep_ids(
     connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
 ) -> None:
-    """Save the ids of a stream's events at or before version `through`, which are about to be removed.
+    """Save the ids of a stream's events up to version `through`, before those events are removed.
 
-    Ids that have already expired are not saved.
+    Ids that are too old to be needed for deduplication are not saved.
     """
     known_from, life_from = 0, None
     if head is not None and head.deletion is not None:
@@ -184,10 +187,10 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLI
 
 
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
-    """Remove a batch of the oldest deletion's event ids, if all have expired. Returns whether more may remain.
+    """Remove a batch of the event ids that were kept for the oldest deletion. Returns whether more may remain.
 
-    Because expired ids wait for the rest of their stream's ids, the table may hold twice as many ids as are still
-    valid.
+    Nothing is removed until all ids of that deletion have expired. The table may therefore hold twice as many ids as
+    are still valid.
     """
     if not has_deletions(connection):
         return False
@@ -209,7 +212,10 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
 
 
 def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
-    """Record the last position of a removed event, overall and per type and tag, for checking append conditions."""
+    """Record the highest position of any removed event, and the same for each type and tag.
+
+    Append conditions are checked against these positions.
+    """
     lasts = [("any", "", removed.position)]
     lasts += [("type", name, position) for name, position in removed.types.items()]
     lasts += [("tag", name, position) for name, position in removed.tags.items()]

@@ -1,8 +1,8 @@
 """Handles payloads that exceed SQLite's row limit of 1,000,000,000 bytes.
 
-Earlier releases could be configured to acknowledge such events, and then failed to start. The size limits are now
-capped. An oversized payload that is already in a journal is moved to a file next to the databases, and the event stores
-the file's name instead. The event is kept so that later events keep their acknowledged positions.
+Earlier releases could be configured to accept such events, after which the node failed to start. The size limits are
+now capped, but an existing journal may still hold an oversized payload. That payload is moved to a file next to the
+databases, and the event stores the file's name instead. Dropping the event would shift the positions of later events.
 """
 
 from __future__ import annotations

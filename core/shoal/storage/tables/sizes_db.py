@@ -44,8 +44,11 @@ def surplus(
 ) -> Surplus:
     """Return the range of a stream's oldest events that a retention policy would remove.
 
-    An event is surplus if it precedes `before_us` or `before_version`, or if keeping it would exceed `max_count` or
-    `max_bytes`. The stream's last event is never surplus.
+    The stream's last event is always kept. Any other event is included if:
+
+    - its time is earlier than `before_us`, or
+    - its version is lower than `before_version`, or
+    - keeping it would exceed `max_count` or `max_bytes`.
     """
     found = connection.execute(
         "SELECT id, version, visible_from FROM stream WHERE name = ? AND tombstoned = 0 AND version >= visible_from",

@@ -94,7 +94,7 @@ class SubscriptionsDb:
             self._replay(name, change.replay)
 
     def forget_stream(self, stream_id: str, through: int = MAX_VERSION) -> None:
-        """Unpark a stream's events at or before position `through` in all subscriptions, because they were removed."""
+        """Drop a stream's removed events, up to position `through`, from every subscription's parked events."""
         if self.parked_counts:
             rows = self._db.connection.execute(
                 "DELETE FROM parked WHERE stream = ? AND position <= ? RETURNING subscription",

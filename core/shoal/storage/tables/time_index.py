@@ -1,9 +1,13 @@
-"""A block range index on event times, which serves `since` and `until` without an index entry per event.
+"""A block range index on event times, which serves time filters without an index entry per event.
 
-Clock times mostly grow with positions and rarely jump. The table `clock_block` therefore stores the lowest
-and highest clock time of each block of 1,024 positions, and a read scans only the blocks that can match. A
-block gets its row when it is full. Blocks without a row (the latest block, files of feature level 1, and
-older blocks just after the level was raised) are scanned event by event, with a limit per page.
+Event times mostly grow with positions. The table `clock_block` stores the lowest and highest time of each full block of
+1,024 positions, and a read scans only the blocks that can match.
+
+These blocks have no row, and are scanned event by event with a limit per page:
+
+- the latest block, until it is full
+- all blocks in a file at feature level 1
+- older blocks, for a while after the feature level was raised
 """
 
 from __future__ import annotations
@@ -26,7 +30,7 @@ BLOCK: Final = 1_024
 STEP_BLOCKS: Final = 8
 """The number of older blocks indexed per commit. Indexing that many takes the writer thread a few milliseconds."""
 SCAN_POSITIONS: Final = 20_000
-"""The maximum number of positions that one page scans in blocks that may match only in part.
+"""The maximum number of positions that one page scans in blocks where each event's time must be checked.
 
 The page's `next` cursor points past the scanned positions.
 """
@@ -57,8 +61,8 @@ HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
 Valid only for files that have the `occurred_us` column.
 """
 
-# A block stores uncorrected times. A correction may shift only some of its events, so widen the block's time range to
-# cover both the shifted and the unshifted times.
+# `clock_block` stores uncorrected times. A clock correction may apply to only part of a block, so widen the block's
+# time range to cover both the corrected and the uncorrected times.
 _ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
 _LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
 _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
@@ -87,7 +91,7 @@ class PositionRange(NamedTuple):
 
 
 def add_blocks(connection: apsw.Connection, position: int) -> bool:
-    """Index the newly filled blocks and some missing older ones. Returns whether more are missing."""
+    """Index the newly filled blocks and a few older unindexed ones. Returns whether unindexed blocks remain."""
     if not has_times(connection):
         return False
     full = (position + 1) // BLOCK

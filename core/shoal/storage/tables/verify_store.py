@@ -128,8 +128,8 @@ class StoreVerifier:
     def _slices(self, sql: str, first: tuple[Any, ...], keys: int) -> Iterator[list[tuple[Any, ...]]]:
         """Yield the rows of `sql` in slices, using keyset pagination.
 
-        The parameters of `sql` are the first `keys` columns of the last row read, followed by a row limit. For the
-        first slice, `first` supplies those columns.
+        `sql` takes the key to continue after, and then a row limit. `keys` is the number of leading columns that form
+        the key, and `first` is the key to start after.
         """
         after = first
         while True:
@@ -312,8 +312,7 @@ class StoreVerifier:
     def _find_wrong_tags(self) -> None:
         """Report each (tag, position) pair that is in the events but not in the tag index, or the reverse.
 
-        A partly removed tombstoned stream causes no false reports, because an event and its index entries are removed
-        together.
+        Deletions in progress cause no false reports, because an event and its index entries are removed together.
         """
         events = "SELECT e.position, e.tags FROM event e WHERE e.position > ? AND e.tags IS NOT NULL ORDER BY 1 LIMIT ?"
         for rows in self._slices(events, (0,), 1):
@@ -349,7 +348,7 @@ class StoreVerifier:
     def _subscriptions(self) -> None:
         if not self._has_subscriptions():
             return
-        # Paging starts after ("", -1). The constant 0 in the key thus includes a row whose name was corrupted to "".
+        # The key is (name, 0) and paging starts after ("", -1), so even a row whose name was corrupted to "" is read.
         sql = (
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"
