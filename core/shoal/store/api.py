@@ -78,14 +78,15 @@ class Streams(Protocol):
     ) -> Appended:
         """Append all `events` atomically and durably, and return the new version of the stream.
 
-        The append succeeds only if the stream is at `expected_version`. Retrying is safe: if events with the same ids
-        are already stored, nothing is stored again. After a stream is deleted, the ids of its events are refused for 30
-        days, because the append may be a late retry. To store such events again on purpose, catch EventDeleted and pass
-        the error's `reuse_ids`, which is valid for that deletion only.
+        The stream must be at `expected_version`, unless all the events are already stored. Events are recognised by
+        their ids, so retrying is safe:
 
-        If only some of the events are already stored, the append is refused unless `skip_known` is set, which needs
-        feature level 3. With `skip_known`, the new events are stored and the result counts the others as `skipped`. A
-        known id with different content is always refused. `expected_version` is checked unless all events are known.
+        - If all events are already stored, nothing is stored again.
+        - If only some are stored, the append is refused. Set `skip_known` (needs feature level 3) to store the new
+          events and count the others as `skipped`.
+        - An event with a stored id but different content is always refused.
+        - The ids of a deleted stream's events are refused for 30 days, in case the append is a late retry. To store
+          them again, catch EventDeleted and pass the error's `reuse_ids`, which is valid for that deletion only.
 
         Raises WrongExpectedVersion, EventIdReused, EventDeleted, StreamTombstoned, InvalidRequest, TooBusy, DiskFull,
         and Timeout, whose `outcome` says whether the events may still be stored.
@@ -316,8 +317,8 @@ class Streams(Protocol):
     ) -> list[str]:
         """Return the stream ids that begin with `prefix` and match `pattern`, sorted by their UTF-8 bytes.
 
-        The list begins after the id `after`. System streams, whose ids begin with `$`, are listed only with `system`,
-        or if `prefix` begins with `$`.
+        Only ids greater than `after` are listed. System streams have ids that begin with `$`. They are listed only if
+        `system` is true or `prefix` begins with `$`.
         """
 
         async def read(at: str | None, left: int) -> tuple[list[str], str | None]:
@@ -360,16 +361,19 @@ class Streams(Protocol):
         limit: int | None = None,
         dry_run: bool = False,
     ) -> Scavenged:
-        """Remove a stream's oldest events: those before a version or a time, or all but the last `keep_versions`.
+        """Remove a stream's oldest events. The last event always stays, and versions and positions do not change.
 
-        If several bounds are given, the bound that removes the fewest events applies. The last event always stays.
-        `before` is compared with `Event.clock_time`, and the removal stops at the first event that is not older. If a
-        trusted clock shows that an event arrived before its `clock_time`, the time of arrival is used instead.
+        Give at least one bound. If you give several, the bound that removes the fewest events applies.
 
-        Versions and positions do not change, and reads begin with the first remaining event. Unless `force` is set, a
-        subscription protects its unsettled events for at most `retention_hold_max_ms`. Unsettled events that are
-        removed anyway are recorded in the stream `$retention`. `limit` is the maximum number of events to remove.
-        `dry_run` only reports what would be removed.
+        - `before_version` removes the events before that version.
+        - `keep_versions` removes all but that many of the newest events.
+        - `before` removes events until it reaches one whose `Event.clock_time` is at or after that time. If a trusted
+          clock shows that an event arrived before its `clock_time`, the time of arrival is used instead.
+
+        `limit` is the maximum number of events to remove. `dry_run` only reports what would be removed.
+
+        Events that a subscription has yet to process are kept for up to `retention_hold_max_ms`, unless `force` is set.
+        If such events are removed, the loss is recorded in the stream `$retention`.
 
         Raises StreamNotFound and StreamTombstoned. Raises InvalidRequest if no snapshot covers the removed events,
         because the stream could then no longer be aggregated. `require_snapshot=False` turns this check off.
@@ -390,9 +394,11 @@ class Streams(Protocol):
     ) -> ScavengedStreams:
         """Call `scavenge` for each stream whose id matches `pattern`, in order of id.
 
-        In the pattern, `*` matches any characters and `?` matches one character. If no snapshot covers the events to
-        remove from a stream, the stream is left unchanged and listed in the result. With a `limit`, the call ends after
-        that many events or after a few hundred streams. To continue, pass the result's `next` as `start`.
+        In the pattern, `*` matches any characters and `?` matches one character. A stream that lacks the snapshot that
+        `scavenge` requires is left unchanged and listed in the result.
+
+        With a `limit`, the call ends after that many events or after a few hundred streams. To continue, pass the
+        result's `next` as `start`.
         """
 
     async def _read_selected(
@@ -645,10 +651,10 @@ class Subscriptions(Protocol):
         """
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
-        """Settle parked events without delivering them, and return how many.
+        """Discard parked events from the subscription without delivering them, and return how many.
 
-        By default all parked events are skipped. `position` skips a single event. Events that are being delivered again
-        (`replaying`) are left to their consumers.
+        By default all parked events are skipped. Pass `position` to skip a single event. Events that are being replayed
+        are not skipped.
         """
 
 
@@ -669,12 +675,13 @@ class Retention(Protocol):
         The result reports what the policy removes now, and the removal begins within seconds. A policy with the same
         `name` (default: the pattern) is replaced. Raises InvalidRequest.
 
-        All policies that match a stream apply, so the strictest one wins. `overrules` and `overruled_by` in the result
-        name the policies that conflict with the new policy.
-
-        Age is counted from `Event.clock_time`, or from the event's arrival if a trusted clock shows that it arrived
-        earlier. If at most 10,000 events follow a stream's latest snapshot, the limits on age and number do not remove
-        them, so that the stream can still be aggregated. The limit on size applies regardless of snapshots.
+        - All policies that match a stream apply, so the strictest wins. The result lists conflicting policies in its
+          `overrules` and `overruled_by` fields.
+        - Age is counted from `Event.clock_time`, or from the event's arrival if a trusted clock shows that it arrived
+          earlier.
+        - The age and number limits keep the events after a stream's latest snapshot, so that the stream can still be
+          aggregated. This protection ends if there are more than 10,000 such events.
+        - The size limit applies regardless of snapshots.
         """
 
     async def get(self, name: str) -> RetentionPlan:
@@ -688,7 +695,7 @@ class Retention(Protocol):
 
 
 class Store(Protocol):
-    """An event store, to be used with `async with`. Closing waits for acknowledged events and refuses new calls."""
+    """An event store, to be used with `async with`. Closing refuses new calls and loses no acknowledged event."""
 
     @property
     def name(self) -> str:

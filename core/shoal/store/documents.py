@@ -28,11 +28,11 @@ _NOT_LEADER: Final = "this node is no longer the leader: try again"
 
 
 class PrivateDocument:
-    """A JSON document that this node may use during one of its terms as leader. Call `load` first.
+    """A JSON document of the leader. An instance is valid for a single Raft term. Call `load` first.
 
-    A deposed leader forwards its queued commands to the new leader, so a save can arrive late. A late save must not
-    replace a newer one. Each leader therefore saves under a higher version than all earlier leaders, and `load` reads
-    only the highest version.
+    A deposed leader forwards its queued commands to the new leader, so a save can arrive late and must not replace a
+    newer save. Each leader therefore saves under a higher version than all earlier leaders, and `load` reads only the
+    highest version.
     """
 
     def __init__(self, context: StoreContext, name: str) -> None:
@@ -60,7 +60,8 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # Add the term to the highest saved version. The term alone could be too low, because a restore resets terms.
+        # Save under the highest existing version plus the Raft term. The term alone could be too low a version, because
+        # restoring a backup resets the term.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -88,14 +89,15 @@ class Item(NamedTuple):
 
 
 class PrivateCollection:
-    """Named items that this node may use during one of its terms as leader.
+    """The leader's replicated map of named items. An instance is valid for a single Raft term.
 
-    Call `load` first, and never run two `save` calls at once.
+    Call `load` first, and never run two `save` calls at once. The storage depends on the cluster's feature level:
 
-    Below the feature level `separate_from`, all items share the document `name`. From that level on, each item has its
-    own document, called a slot: `name/0`, `name/1` and so on. Removing an item empties its slot but does not delete it,
-    so that a late save by a former leader cannot bring the item back. Slots are reused, and loading stops at the first
-    slot that was never saved.
+    - Below level `separate_from`, all items share one document.
+    - From that level on, each item has its own document, called a slot: `<name>/0`, `<name>/1` and so on.
+
+    Removing an item empties its slot but does not delete the slot, so that a former leader's late save cannot bring the
+    item back. Empty slots are reused. Loading stops at the first slot that was never saved.
     """
 
     def __init__(self, document: Callable[[str], PrivateDocument], name: str, separate_from: int) -> None:
@@ -125,8 +127,8 @@ class PrivateCollection:
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # A former leader's delayed save of a new item may still arrive in the lowest free slot. Write that slot first,
-        # so that the delayed save is superseded and the item cannot end up in two slots.
+        # A former leader may have saved a new item to the lowest free slot, and that save may still arrive. Use the
+        # same slot for the next new item. This supersedes the late save, so no item can end up in two slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
@@ -167,8 +169,7 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        # Check the term again. A slot that was loaded after a term change belongs to the new term, and would wrongly
-        # accept this save.
+        # Check the term again. If it has changed, the slot loaded above would wrongly accept this outdated save.
         if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
@@ -243,9 +244,10 @@ class RevisedDocuments:
         writes: Sequence[TimedWrite] = (),
         urgent: bool = False,
     ) -> None:
-        """Atomically replace the revision `base` and append the already validated `writes`. See `AppendAndSave`.
+        """Save a new revision of a document and append `writes`, in one atomic command (`AppendAndSave`).
 
-        Raises TooBusy if `base` is outdated, InvalidRequest at feature level 1, and the errors of an append.
+        `base` is the revision being replaced, and `writes` must already be validated. Raises TooBusy if `base` is
+        outdated, InvalidRequest at feature level 1, and the errors of an append.
         """
         context = self._context
         if context.leadership.feature_level < DEVICES:

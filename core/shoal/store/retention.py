@@ -38,7 +38,7 @@ Smaller removals are postponed, because each removal causes disk writes.
 """
 
 HELD_S: Final = 600.0
-"""How long retention skips a stream after a subscription's unsettled events have blocked a removal from it."""
+"""If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
 
 NOTES_MAX: Final = 10
 """The maximum number of streams for which a plan explains why old events stay."""
@@ -68,7 +68,10 @@ class LocalRetention(Retention):
         self._took_s = 0.0
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
-        """Whether the clock was synchronised when `_log_wait` last logged. None if removal by age is not waiting."""
+        """Whether the clock was synchronised at the last `_log_wait` message.
+
+        None unless removal by age is waiting for a reliable clock.
+        """
         self._timer = self._loop.call_later(INTERVAL_S, self._poll)
 
     async def set(

@@ -50,10 +50,12 @@ encode_row = _encode
 
 
 class StoreAt(msgspec.Struct, frozen=True, array_like=True):
-    """A store and the position at which its transfer starts. Events up to position `after` are not sent.
+    """A store and the position at which its transfer starts.
 
-    The store is identified by its name and by the index of the log entry that created it. In a receiver's cursor,
-    `mark` is the digest of the event at position `after`. `size_bytes` is the size of the sender's database file.
+    - `created_index` is the index of the log entry that created the store.
+    - Events up to position `after` are not sent.
+    - `mark` is the digest of the event at position `after`. A receiver includes it when asking to resume.
+    - `size_bytes` is the size of the sender's database file.
     """
 
     name: str

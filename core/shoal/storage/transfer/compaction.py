@@ -1,9 +1,9 @@
-"""Compacts the databases that shoal's first release created, because their files cannot shrink.
+"""Compacts the database files that shoal's first release created, which cannot shrink in place.
 
-When much of one file is free space, all databases are copied to files that can shrink. Appends continue while the copy
-is made, and the copy becomes the next generation of databases. The copy catches up from the journal, so the writer
-thread only has to replay the last few entries and switch over. After `write_intent` the copy is authoritative, even if
-power fails (shoal.storage.transfer.install).
+When a file is largely free space, all databases are copied to new files that can shrink. Appends continue meanwhile.
+The copy catches up by replaying the journal (the Raft log), so the writer thread only has to replay the last few
+entries and switch to the copy. Once `write_intent` has returned, the switch survives a power cut
+(shoal.storage.transfer.install).
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _log = logging.getLogger("shoal.node")
 class Compaction:
     """Compacts one node's databases when needed.
 
-    The files are not replaced while another task holds the lock `undisturbed`.
+    Another task can hold the `undisturbed` lock to keep the files from being replaced.
     """
 
     def __init__(

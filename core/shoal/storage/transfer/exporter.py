@@ -49,10 +49,7 @@ from shoal.storage.transfer.chunk_format import (
 CACHE_BYTES = 512 * 1024
 _CATALOG = (CATALOG_STORE, 0)
 CAUGHT_UP_EVENTS = 5_000
-"""`Exporter.events` ends after a pass over the stores that sent at most this many events.
-
-`rest` sends the remainder.
-"""
+"""`Exporter.events` loops over the stores until one pass sends at most this many events."""
 
 
 class Exporter:
@@ -189,9 +186,8 @@ class Exporter:
     def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
         """Choose the position at which a store's transfer starts.
 
-        Normally the transfer starts after the receiver's last event. If this node has a different event at that
-        position, the transfer starts from the beginning. If this node has no event there, the event was merely deleted,
-        so the receiver's other events are still valid.
+        Normally the transfer resumes after the receiver's last event. It starts from the beginning only if this node
+        has a different event at that position. A missing event was merely deleted, so the transfer can still resume.
         """
         connection = self._connection(self._engine.file_of(name, created_index))
         had = there.get((name, created_index), StoreAt(name, created_index))
@@ -273,7 +269,7 @@ class Exporter:
 
 
 def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return a row of the snapshot table, without its metadata if the snapshot is a private document."""
+    """Return a row of the snapshot table. For a private document, omit the metadata, which holds its secrets."""
     stream_id, *kept, _metadata, _metadata_type, _digest = row
     if not stream_id.startswith(PRIVATE_PREFIX):
         return row

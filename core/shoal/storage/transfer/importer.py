@@ -1,8 +1,7 @@
-"""Receives a Raft snapshot and builds the next generation of databases from its chunks.
+"""Receives a Raft snapshot and builds a new set of database files (a generation) from its chunks.
 
-The generation in use is not touched meanwhile. After a crash the transfer resumes: the events already received are
-kept, and all other tables are sent again. `Importer.finish` installs the new generation
-(shoal.storage.transfer.install).
+The databases in use are not touched until `Importer.finish` installs the new ones (shoal.storage.transfer.install).
+After a crash the transfer resumes: the events already received are kept, and all other tables are sent again.
 """
 
 from __future__ import annotations
@@ -47,8 +46,8 @@ class Importer:
     `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull if there is no
     space. Both errors leave the databases in use unchanged. After any other error the node must stop.
 
-    `replaces` names the generation in use. If it is omitted, the name is read from the data directory. Pass it for a
-    data directory that is still being filled and has no current generation.
+    The `replaces` argument is the name of the set of database files to replace. It defaults to the set in use, so it is
+    needed only for a new data directory that has no databases yet.
     """
 
     def __init__(
@@ -214,11 +213,11 @@ class Importer:
     # -- the end ---------------------------------------------------------------------------------
 
     def finish(self, journal: Journal) -> tuple[int, int]:
-        """Verify, sync and install the new generation. Returns the index and term of its last entry.
+        """Verify, sync and install the received databases. Returns the index and term of their last entry.
 
-        The engine of the old generation must be closed; its uncommitted changes are no longer needed. Afterwards the
-        journal continues from the returned entry, and may keep later entries that it already has. After DiskFull or
-        TransferRefused the old engine can be reopened unchanged.
+        Close the old databases first; their uncommitted changes are no longer needed. Afterwards the journal continues
+        from the returned entry, and may keep any later entries. After DiskFull or TransferRefused the old databases can
+        be reopened unchanged.
         """
         state = self._require_complete()
         if state.index < journal.first_index - 1:
@@ -246,7 +245,7 @@ class Importer:
         return state.index, state.term
 
     def seal(self) -> TransferState:
-        """Verify, sync and close the generation, and return which state it reflects.
+        """Verify, sync and close the received databases, and return the transfer's `TransferState`.
 
         Raises TransferRefused, DiskFull.
         """

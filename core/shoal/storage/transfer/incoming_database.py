@@ -75,7 +75,8 @@ class Incoming:
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
         marks = ",".join("?" * self._columns[table])
-        # A new event may reuse the id of an event that was sent and then deleted. REPLACE removes the deleted event.
+        # The sender may have deleted an event after sending it, and then reused its id. REPLACE drops the deleted
+        # event.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
         with self.connection:  # insert all rows or none
             self.connection.executemany(sql, rows)
@@ -216,7 +217,7 @@ class IncomingStore(Incoming):
         self.commit()
 
     def _remove_deleted(self) -> None:
-        """Remove the events that were deleted after they were sent. Record their ids, as the sender does."""
+        """Remove the events that the sender deleted after sending them, and record their ids as deleted."""
         meta = self._meta()
         state = StoreState(0, int(meta.get("epoch_us", 0)), int(meta.get("deleted_ids", 0)))
         execute = self.connection.execute

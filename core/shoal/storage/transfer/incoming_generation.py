@@ -1,4 +1,4 @@
-"""The generation of databases that is built from a Raft snapshot. Building resumes after a restart."""
+"""The new set of database files (a generation) that is built from a Raft snapshot. Building survives a restart."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ StoreKey = tuple[str, int]
 
 
 class IncomingGeneration:
-    """The files of the generation being built.
+    """The database files being built from a Raft snapshot. Committed events survive a crash.
 
-    Committed events survive a crash. The catalogue lists the store files that have been created so far.
+    The catalogue lists the store files that have been created so far.
     """
 
     def __init__(self, files: Files, places: Places, replaces: str, *, vfs: str | None) -> None:
@@ -180,10 +180,9 @@ class IncomingGeneration:
                 self._files.sync_dir(each)
 
     def old_stores(self) -> list[StoreKey]:
-        """Return the stores that may have files in the generation being replaced.
+        """Return the stores that may have a file among the old databases, which the snapshot replaces.
 
-        The incoming stores are included, because a store's file can exist before the old catalogue has committed the
-        store's creation.
+        The stores in the snapshot are included too, because the old catalogue may not list a newly created file yet.
         """
         path = self._places.directory(self.replaces) / CATALOG
         if not path.exists():

@@ -1,8 +1,7 @@
-"""Replaces the old generation of databases with a complete new one, and resets the journal to match.
+"""Replaces the old set of database files (a generation) with a new set, and resets the journal to match.
 
 Several files change, so an intent record is first written to `db/INSTALL`, atomically and durably. That write is the
-commit point between the old state and the new. Every later step is idempotent, and a node that starts after a power cut
-repeats all of these steps.
+commit point. Every later step is idempotent, and a node that starts after a power cut repeats all of these steps.
 """
 
 from __future__ import annotations
@@ -28,10 +27,11 @@ It means that the databases were quarantined, and the node awaits a copy from th
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True):
-    """The intent record, which says that `generation` supersedes the generation `replaces`.
+    """The intent record for switching from one set of database files to another.
 
-    The new generation is durable up to log entry `index`. `old_stores` lists the stores whose old files must be
-    removed. These files may be in separate, per-store directories.
+    - `generation` is the name of the new set, which is durable up to log entry `index`.
+    - `replaces` is the name of the old set.
+    - `old_stores` lists the stores whose old files must be removed. Each store may have its own directory.
     """
 
     index: int
@@ -76,7 +76,7 @@ def complete(files: Files, places: Places, journal: Journal, install: Install) -
 
 
 def remove_replaced(files: Files, places: Places, install: Install) -> None:
-    """Remove the replaced generation, and then the intent record."""
+    """Remove the old database files, and then the intent record."""
     root = places.root
     for name, created_index in install.old_stores:
         _remove_database(files, places.of_store(install.replaces, name) / store_file(name, created_index))

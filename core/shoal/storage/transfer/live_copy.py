@@ -204,10 +204,9 @@ class Copy:
             each.move(engine.path_of(name))
 
     def remove_old(self) -> None:
-        """Remove the files of the replaced generation.
+        """Remove the old database files, and let the journal discard the entries that were kept for the copy.
 
-        Until `db/INSTALL` is removed, a restart would replay the entries that are newer than the copy. The journal
-        therefore keeps those entries until then.
+        The entries are needed until `db/INSTALL` is removed, because a restart would replay them onto the copy.
         """
         # Clear the plan first, so that `close` cannot remove the copy now in use if the removal below fails.
         install, self._install = self._planned, None
@@ -224,7 +223,7 @@ class Copy:
 
     @contextmanager
     def _or_stopped(self) -> Iterator[None]:
-        """Raise CopyStopped instead of an error caused by a full disk, or by creating or dropping a store."""
+        """Convert an error to CopyStopped if the disk is full, or if a store was created or dropped meanwhile."""
         try:
             yield
         except (apsw.Error, OSError) as error:

@@ -62,7 +62,7 @@ def following(page: EventsPage, direction: Direction) -> int | None:
 async def events_of(
     pages: AsyncGenerator[tuple[list[Event], int | None], None],
 ) -> AsyncIterator[Event | CaughtUp]:
-    """Yield the events from the pages of a tail, and one CaughtUp when a page first reaches the store's head."""
+    """Yield each event in `pages`. Yield CaughtUp once, after the first page that reaches the end of the store."""
     caught_up = False
     async with aclosing(pages):
         async for page, head in pages:
@@ -74,9 +74,9 @@ async def events_of(
 
 
 def take(rows: Iterable[Any], max_bytes: int) -> tuple[list[Row], bool]:
-    """Take rows up to and including the row with which their total size exceeds `max_bytes`.
+    """Take rows until their total size exceeds `max_bytes`. The row that crosses the limit is included.
 
-    Returns the rows, and whether `max_bytes` was exceeded.
+    Returns the rows, and whether the limit was exceeded.
     """
     taken: list[Row] = []
     size = 0

@@ -30,7 +30,7 @@ class Proposed(msgspec.Struct, frozen=True):
 
 
 class Superseded(Exception):
-    """The proposal will never be applied, because the leader changed or an entry of a later `term` replaced it."""
+    """The proposal will never be applied, because the leader changed or an entry of a later term replaced it."""
 
     def __init__(self, term: int) -> None:
         super().__init__(f"superseded in term {term}")
@@ -46,7 +46,7 @@ class Consensus(Protocol):
 
     @property
     def serves(self) -> bool:
-        """Whether this node is the leader and has passed on all entries committed before its election."""
+        """Whether this node is the leader and has handed all entries of earlier terms to the state machine."""
 
     @property
     def leader(self) -> str | None:
@@ -127,11 +127,13 @@ class ReadSet(msgspec.Struct):
 
 
 class Search(msgspec.Struct, frozen=True):
-    """A request to find the first event that matches an append condition in a store's database.
+    """A request to search a store's database for the first event that matches an append condition.
 
-    The search covers the positions from `low` to `high`. Two fields describe changes that the database has not
-    committed yet. `hidden` maps each deleted stream to its first readable version. `removed` summarises the types and
-    tags of removed events.
+    The search covers the positions from `low` to `high`. It must also allow for deletes that the database has not
+    committed yet:
+
+    - `hidden` maps each affected stream to its first version that is still readable.
+    - `removed` summarises the types and tags of the removed events.
     """
 
     store: str
@@ -159,7 +161,7 @@ class Fetcher(Protocol):
     def fetch(
         self, needs: Sequence[Need], done: Callable[[dict[str, ReadSet] | BaseException], None]
     ) -> None:
-        """Read the data for an entry while the entry is being made durable. `done` is called on the event loop."""
+        """Read what a log entry needs while that entry is synced to disk. `done` is called on the event loop."""
 
     async def first_match(self, search: Search) -> Hit | None:
         """Return the first readable event that matches `search`, or None. Raises Timeout, NotFound.
@@ -198,7 +200,8 @@ class Scope(NamedTuple):
 class ScanView(NamedTuple):
     """The data that a scan reads: the database up to position `base`, and then the in-memory rows in `tail`.
 
-    `hidden` is as in `Search`. The fields are copies, so a reader thread can use them while the store changes.
+    `hidden` maps each stream with an uncommitted delete to its first readable version. The fields are copies, so a
+    reader thread can use them while the store changes.
     """
 
     scope: Scope
@@ -230,10 +233,9 @@ class Removable(msgspec.Struct, frozen=True):
 
 
 class Surplus(NamedTuple):
-    """The oldest events of a stream, which exceed a retention limit.
+    """The range of old events that must be removed for a stream to meet its retention limits.
 
-    They have the versions from `first` to `end - 1`, and `bytes` is their total size. `version` is the last version of
-    the stream.
+    The range covers versions `first` to `end - 1`, and `bytes` is its size. `version` is the stream's last version.
     """
 
     first: int
@@ -305,7 +307,7 @@ class Queries(Protocol):
     ) -> list[int]:
         """Return the first positions within `bounds` that `selector` matches, without reading payloads.
 
-        `hidden` is as in `Search`.
+        `hidden` maps each stream with an uncommitted delete to its first readable version.
         """
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
@@ -334,14 +336,14 @@ class Queries(Protocol):
         version: int | None,
         latest: bool,  # noqa: FBT001 - called through a queue, by position
     ) -> list[Snapshot]:
-        """Return a stream's usable snapshots in ascending order of version.
+        """Return a stream's snapshots in order of version, ignoring any from before the stream was recreated.
 
         With `latest`, only the latest snapshot is returned, at or before `version` if that is given. Otherwise
         `version` selects the snapshot of exactly that version, and None selects all.
         """
 
     def snapshot_sizes(self, connection: Any, stream_id: str) -> dict[int, int]:
-        """Map the version of each usable snapshot to its size in bytes, in ascending order of version."""
+        """Map the version of each of a stream's snapshots to its size in bytes, in ascending order of version."""
 
     def covering_snapshot(self, connection: Any, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before version `last`, or None.
@@ -396,8 +398,8 @@ class Reader(Protocol):
     async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on a read connection, which sees only what SQLite has committed. Raises Timeout.
 
-        The query may be run twice. A query that takes `Bounds` must return either rows or a tuple whose first item is
-        rows.
+        The query may be run twice. If it has a `Bounds` argument, it must return its rows either directly or as the
+        first item of a tuple.
         """
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:

@@ -10,9 +10,10 @@ from shoal.errors import Timeout, TooBusy
 
 
 class ReadLimiter:
-    """Limits concurrent reads to `running`. Up to `waiting` more callers wait in a queue, without using a thread.
+    """A semaphore for expensive reads, with a bounded queue.
 
-    `work` is the plural noun for these reads in error messages.
+    At most `running` reads run at once, and at most `waiting` are queued. Queued callers use no thread. `work` is the
+    name of the reads in error messages, such as "aggregates".
     """
 
     def __init__(self, work: str, *, running: int, waiting: int, timeout_ms: int) -> None:

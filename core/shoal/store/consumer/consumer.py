@@ -63,7 +63,7 @@ class Pace:
         self._renewed_ms = now_ms
 
     def run_out(self, now_ms: int) -> bool:
-        """Return whether the remaining leases may have expired, and their events gone to other consumers."""
+        """Return whether the batch's leases may have expired, so that other consumers may have its events."""
         return now_ms - self._renewed_ms >= self._lease_ms
 
     def consumed(self, now_ms: int) -> None:
@@ -109,7 +109,7 @@ class Acks:
     async def flush(self) -> None:
         """Send all waiting acks.
 
-        If some leases have expired, settles the others and then raises LeaseExpired for the expired ones.
+        Raises LeaseExpired if any came too late, but only after the valid acks have been sent.
         """
         async with self._sending:
             while leases := list(self._waiting):
@@ -125,8 +125,8 @@ class Acks:
     async def _send(self, leases: list[str]) -> None:
         """Send the acks for `leases` in one call.
 
-        If some leases have expired, the store settles nothing. Only the expired leases are then removed from the queue,
-        and the next attempt sends the others.
+        If any lease has expired, the store rejects the whole call. The expired leases are then removed from the queue,
+        and the next attempt sends the rest.
         """
         try:
             await self._settle(leases)
@@ -141,10 +141,11 @@ class Acks:
 class PullingConsumer(Consumer):
     """Implements `shoal.store.api.Consumer`. One task may iterate, and any task may ack.
 
-    Errors of the store are raised unchanged, and iteration can continue afterwards. Events that were leased but not yet
-    yielded stay in the buffer or are delivered again. With `on_attempt`, temporary errors are not raised, and calls are
-    retried until the node responds. `keep_alive` runs during the `async with` block. Misuse raises RuntimeError:
-    entering twice, iterating outside of `async with`, or iterating in two tasks.
+    - Errors from the store are raised unchanged, and iteration can continue afterwards. Events that were leased but not
+      yet yielded stay in the buffer or are delivered again.
+    - If an `on_attempt` callback is given, calls that fail with a temporary error are retried instead.
+    - The `keep_alive` function runs in the background during the `async with` block.
+    - Entering twice, iterating outside of `async with`, or iterating in two tasks raises RuntimeError.
     """
 
     def __init__(
@@ -225,7 +226,7 @@ class PullingConsumer(Consumer):
                 try:
                     await _unless_gone(self._subscriptions.leave(self.name, self.consumer))
                 finally:
-                    # Stop the keep-alives last, because the node treats a consumer without them as lost.
+                    # Stop the keep-alives last, because the node assumes that the consumer has crashed when they stop.
                     if self._keep_alive_task is not None:
                         self._keep_alive_task.cancel()
                         await asyncio.gather(self._keep_alive_task, return_exceptions=True)
@@ -321,8 +322,8 @@ class PullingConsumer(Consumer):
         self._check_not_left()
         self._handed = None
         self._acks.add(event.lease)
-        # Flush after a redelivered event: the consumer may have crashed on the next event before, and another crash
-        # would lose the ack again. Also flush while a pull is waiting, because the next ack may be a long way off.
+        # Flush at once if the event was redelivered: a crash may have lost its first ack, and could happen again. Also
+        # flush while a pull is waiting for events, because the next ack may be a long way off.
         if (
             event.attempt > 1
             or event.lease == self._last_lease

@@ -110,7 +110,7 @@ class CommandQueue:
         if self._consensus.leader is not None:
             self._forwarding.resend(self._consensus.leader, self._consensus.term, now)
         if self.lanes.waiting:
-            # A command at the front of a lane may have expired, which unblocks the commands behind it.
+            # An expired command may have been blocking its queue, so the commands behind it may be ready now.
             self._wake()
 
     def expire(self, now: float) -> None:

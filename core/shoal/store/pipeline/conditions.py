@@ -1,9 +1,11 @@
 """Checks append conditions against the database before proposing, so that no search delays a log entry.
 
-If the search finds no match up to some position, no match can appear there later: each position is assigned only once,
-and deletes only hide events. The condition is therefore rewritten to begin after that position. Only newer events
-remain to be checked, in memory, which also keeps replay fast. If the search finds a match, the append fails, unless a
-delete hides the match before the append is decided.
+A condition makes an append fail if any stored event matches a query. The search has two outcomes:
+
+- No event matches up to some position. That cannot change, because positions are never reused. The condition is
+  rewritten to start after that position, so only newer events remain to be checked, in memory. This also keeps log
+  replay fast.
+- An event matches. The append fails, unless the event is deleted before the append is applied.
 """
 
 from __future__ import annotations
@@ -25,18 +27,20 @@ from shoal.types import Condition
 
 RETRY_S = 0.01
 DECIDE_MS = 5_000
-"""How long a search waits for this node to catch up, if the condition's `after` is beyond the local head."""
+"""How long a search waits for this node to catch up, if the condition names a position that the node lacks."""
 _NO_STORE = -1
 
 _log = logging.getLogger(__name__)
 
 
 class Conditions:
-    """Evaluates the conditions of appends in `lanes`. `wake` is called when an append is queued or has failed.
+    """Searches the database for events that match the conditions of queued appends.
 
-    `until_applied` waits until an entry is applied, with a timeout in milliseconds. Only the node that proposes an
-    append runs the search. A follower's result could be stale, because the store may be dropped and created again
-    before the proposal.
+    Only the node that proposes an append runs the search. A follower's result could be stale, because the store may be
+    dropped and created again before the proposal.
+
+    The `wake` callback is called when an append is queued or has failed. `until_applied(index, timeout_ms)` waits until
+    a log entry is applied.
     """
 
     def __init__(

@@ -46,7 +46,7 @@ class Leadership(Protocol):
 
     @property
     def has_decided_all(self) -> bool:
-        """Whether this node leads, accepts commands, and has decided every entry that it knows to be committed."""
+        """Whether this node is a leader that accepts commands and has applied every entry known to be committed."""
 
     @property
     def leader(self) -> str | None:
@@ -115,7 +115,7 @@ class StoreContext:
         self.is_inherited = False
         """Whether this process was forked from the one that opened the store."""
         self._keeps_up = True
-        """Whether the previous read found its read index already applied, and so did not have to wait."""
+        """Whether the previous read could skip waiting, because this node had already applied its read index."""
         self._moved = asyncio.Event()
         sequencer.decider.listeners[name] = self._wake
         own(self)
@@ -162,7 +162,7 @@ class StoreContext:
         )
 
     async def read_applied(self, query: Callable[..., T], *arguments: Any) -> T:
-        """Run a query on the writer's connection, which sees all entries decided so far.
+        """Run a query on the writer's connection, which sees all entries applied so far.
 
         Raises ShuttingDown if the store is closed, and NotFound if it was dropped.
         """
@@ -188,13 +188,15 @@ class StoreContext:
     async def read_consistently(
         self, consistency: Consistency | None, read: Callable[[], Awaitable[T]], *, in_memory: bool = False
     ) -> T:
-        """Call `read` at the given consistency level. Raises the errors of `read_barrier` and of `read`.
+        """Call the function `read` at the given consistency level, and return its result.
 
-        Normally `read` runs while the read index is being requested, and is repeated if this node had not applied that
-        index yet. In two cases `read` waits for the read barrier instead:
+        To save time, the function normally runs while the read index is being requested, and runs again if this node
+        turns out to be behind. In two cases the read barrier is awaited first instead:
 
-        - The previous read had to wait, so this read would probably run twice.
-        - The read is `in_memory`, and so too fast to gain from concurrency.
+        - The previous read had to wait for this node to catch up, so this read would probably run twice.
+        - `in_memory` is true, so the read is too fast to gain from the overlap.
+
+        Raises the errors of `read_barrier` and of `read`.
         """
         if self._needs_no_barrier(consistency):
             return await read()
@@ -271,10 +273,10 @@ class StoreContext:
         self._moved.set()
 
     async def wait_beyond(self, position: int, deletes: int | None = None) -> None:
-        """Wait until the store's head is past `position`.
+        """Wait until the store has an event after `position`.
 
-        If `deletes` is given, also return as soon as `memory.deletes` differs from it. Raises ShuttingDown if the store
-        closes, and NotFound if it is dropped.
+        To also return when a stream is deleted, pass the last seen value of the counter `memory.deletes` as `deletes`.
+        Raises ShuttingDown if the store closes, and NotFound if it is dropped.
         """
         while self.memory.state.position <= position and deletes in (None, self.memory.deletes):
             self._moved.clear()

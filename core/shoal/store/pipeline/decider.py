@@ -62,7 +62,7 @@ class Counters(msgspec.Struct):
 
 
 class Decidable(msgspec.Struct, gc=False, eq=False):
-    """A log entry together with the inputs needed to decide it.
+    """A log entry together with the inputs that the state machine needs to evaluate it.
 
     `futures` has one item per command: the future of the local caller that waits for the command, or None.
     """
@@ -77,7 +77,10 @@ class Decidable(msgspec.Struct, gc=False, eq=False):
 def committed_entry(
     entry: Entry, take_applied: Callable[[Sequence[Origin]], Mapping[int, Pending]]
 ) -> tuple[Decidable, Sequence[Pending]]:
-    """Decode a committed entry, and return it with the local commands that wait for it. Raises CodecError."""
+    """Decode a committed entry. Also return those of its commands that this node forwarded and still awaits.
+
+    Raises CodecError.
+    """
     proposal = decode(entry.data) if entry.kind == Kind.NORMAL else Proposal(0, 0, [])
     waiting = take_applied(proposal.origins) if proposal.origins else {}
     places = range(len(proposal.commands))
@@ -127,7 +130,10 @@ class _View:
 
 
 class Decider:
-    """Decides entries and holds the stores in memory. `catalog_changed` is called for each change of the catalogue."""
+    """Evaluates ("decides") committed log entries with the state machine, and holds each store's in-memory state.
+
+    The `catalog_changed` callback is called for each change of the catalogue.
+    """
 
     def __init__(self, applier: Applier) -> None:
         self._applier = applier
@@ -145,7 +151,7 @@ class Decider:
         self.digested_index = 0
         """The index of the last entry that carried a state digest. Initially, the applied index at startup."""
         self.time_us = 0
-        """When the last entry was proposed. Until the first entry is decided, this is the time of the last event."""
+        """When the last applied entry was proposed. At startup, the time of the last stored event."""
         self.committed: tuple[int, dict[str, int]] | None = None
         """The index of the last entry that SQLite has committed, and each store's position at that entry."""
 
@@ -159,7 +165,7 @@ class Decider:
     def forget(self) -> None:
         """Release from memory the data that the database has committed.
 
-        This method must not be called between fetching the read set of an entry and deciding the entry.
+        Do not call this method while an entry is in flight, that is, between its database reads and its evaluation.
         """
         for memory in self.stores.values():
             memory.trim()
@@ -176,7 +182,7 @@ class Decider:
     # -- read sets -------------------------------------------------------------------------------
 
     def needs(self, commands: Sequence[Command]) -> list[Need]:
-        """Return what must be read from the database before these commands can be decided."""
+        """Return what must be read from the database before these commands can be evaluated."""
         needs: dict[str, Need] = {}
         for command in commands:
             memory = self.stores.get(command.store)
@@ -198,7 +204,7 @@ class Decider:
     def decide(
         self, proposed: Proposed, entry: Decidable, fetched: Mapping[str, ReadSet], *, own: bool = False
     ) -> None:
-        """Decide the commands of an entry in order, and respond to the local callers. Raises StateDiverged."""
+        """Evaluate the commands of an entry in order, and respond to the local callers. Raises StateDiverged."""
         proposal = entry.proposal
         if proposal.digest is not None and proposal.digest.index == self.applied_index:
             if not own:
@@ -304,13 +310,13 @@ class Decider:
         return self._held_commands >= HELD_COMMANDS or self._held_bytes >= HELD_BYTES
 
     def flush(self) -> None:
-        """Pass the decided entries to the writer thread. Call this before reading on the writer's connection.
+        """Pass the evaluated entries to the writer thread. Call this before reading on the writer's connection.
 
-        The sequencer flushes after making the next proposal. The writer thread then runs during that proposal's disk
-        sync, and does not compete for the CPU with callers that are processing their responses.
+        The sequencer flushes right after a proposal. The writer thread then runs during the proposal's disk sync, and
+        does not compete for the CPU with callers.
 
-        Small entries are flushed in batches. Waking the writer for every entry would cause a fifth of a single client's
-        latency, and a batch of hundreds of rows takes only a quarter of the time per row.
+        Small entries are flushed in batches, for two reasons. Waking the writer for every entry would account for a
+        fifth of a single client's latency. And writing hundreds of rows at once is four times as fast per row.
         """
         if self._decided:
             self._applier.apply(self._decided)

@@ -39,10 +39,13 @@ SLICE_BYTES = 1024 * 1024
 """The maximum size of the commands that are resent in one message. Messages between nodes have a size limit."""
 WAITING_MAX = 8_192
 WAITING_BYTES = 16 * 1024 * 1024
-"""Forwarding pauses while this many commands or bytes await their results. One larger command may exceed the limit."""
+"""Forwarding pauses while this many commands or bytes are in flight. A single command may exceed the byte limit."""
 INSTANCES_MAX = 64
 TAKEN_MAX = 100_000
-"""How many command numbers a leader remembers per follower process. No more than that can be waiting at once."""
+"""How many command numbers a leader remembers per follower process, to detect duplicates.
+
+A follower never has more commands than this in flight.
+"""
 
 
 class ForwardedCommand(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -82,7 +85,7 @@ REFUSALS = (Unavailable, NotFound, InvalidRequest, InternalError)
 The follower finds all other errors itself, when it applies the entry.
 """
 _RETRIED = (NoLeader, ShuttingDown)
-"""Refusals that do not depend on the command. After these, the follower forwards the command to the next leader."""
+"""Errors that concern the leader and not the command. The follower sends such a command again to the next leader."""
 
 
 class _Sent(msgspec.Struct, gc=False, eq=False):

@@ -30,8 +30,9 @@ QUEUED_BYTES = 64 * 1024 * 1024
 class Checked(msgspec.Struct, frozen=True, gc=False):
     """The result of searching the database for events that match an append condition.
 
-    `hit` is the first match, or None. No event at or before position `after` matches. The other two fields detect a
-    stale result: they are the values of `StoreMemory.deletes` and `StoreMemory.since` at the time of the search.
+    - `hit` is the first match, or None.
+    - `after` is a position up to which no event matches.
+    - `deletes` and `since` are copied from `StoreMemory` at the time of the search, to detect a stale result.
     """
 
     hit: Hit | None
@@ -49,11 +50,13 @@ class ForwardedFrom(msgspec.Struct, frozen=True, gc=False):
 
 
 class Pending(msgspec.Struct, gc=False, eq=False):
-    """A command that waits to be decided.
+    """A command that was submitted and has no result yet.
 
-    `deadline_ms` is a monotonic time. `checked` is set only for an append with a condition. `place` gives the order in
-    which commands were queued on this node. `second_attempt` marks a command that frees space and is proposed again
-    after a DiskFull error. Such a command has size 0, so the byte limits do not delay it.
+    - `deadline_ms` is a monotonic time.
+    - `checked` is the result of the database search, if the command is an append with a condition.
+    - `place` is the command's sequence number in this node's queues.
+    - `second_attempt` is true if the command frees space and is being retried after DiskFull. Its `size` is then 0, so
+      that the byte limits do not delay it.
     """
 
     command: Command
@@ -145,8 +148,8 @@ class Lanes:
     def take(self, is_current: Callable[[Pending], bool] | None) -> list[Pending]:
         """Take commands for the next entry from every lane in turn.
 
-        If `is_current` returns false for a command with a condition, the command is held again. If `is_current` is
-        None, that check is skipped.
+        The optional `is_current` callback says whether the database search for an append's condition is still valid. If
+        not, the append is held back for a new search.
         """
         batch: list[Pending] = []
         size = 0
@@ -201,7 +204,8 @@ class Lanes:
             overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
             if overdue:
                 self._queues[key] = deque(pending for pending in queue if pending.deadline_ms > now_ms)
-            # The whole lane was scanned, because commands that were once held may be out of deadline order.
+            # The scan above covers the whole lane, because a command that waited for a condition search may be out of
+            # deadline order.
             for pending in overdue:
                 self._bytes -= pending.size
                 pending.fail(late())
@@ -242,15 +246,14 @@ class Lanes:
 
 
 def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
-    """Return whether a command must wait for the next entry, given the commands already taken.
+    """Return whether a command must wait for the next entry, because of the commands already in this entry.
 
-    `deleting` names the stores in which this entry deletes a stream. An append with a condition must not follow such a
-    delete, because the delete could hide the match that was found earlier.
+    Each rule ensures that replaying the entry gives the same result:
 
-    `remade` names the stores that this entry creates or drops. No command for such a store may follow, because its read
-    set would describe the store as it was before the entry.
-
-    Without these rules, a replay of the entry could reach a different result.
+    - `deleting` is the set of stores in which this entry deletes a stream. A conditional append to such a store must
+      wait, because the delete could hide the event that matched its condition.
+    - `remade` is the set of stores that this entry creates or drops. Every command for such a store must wait, because
+      its database reads would see the store as it was before the entry.
     """
     if command.store in remade:
         return True

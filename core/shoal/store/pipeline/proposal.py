@@ -40,8 +40,8 @@ DIGEST_ENTRIES = 1_000
 class InFlight(msgspec.Struct, eq=False):
     """The log entry that the sequencer is processing.
 
-    `waiting` lists the entry's commands for which local callers wait. If this node proposed the entry (`own`),
-    `waiting` lists all of the entry's commands.
+    `own` is true if this node proposed the entry, and `waiting` then lists all of the entry's commands. Otherwise
+    `waiting` lists only the commands that this node forwarded to the leader.
     """
 
     entry: Decidable
@@ -75,7 +75,7 @@ def make_proposal(
 ) -> Proposal:
     """Build the proposal for the next log entry.
 
-    That entry will directly follow the last decided entry, unless a membership change comes in between.
+    The new entry will directly follow the last applied entry, unless a membership change comes in between.
     """
     times = _times(decider, clock, event_time)
     origins = [

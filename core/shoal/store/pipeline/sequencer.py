@@ -1,9 +1,11 @@
-"""The sequencer batches the commands of one event loop iteration into a log entry, and decides entries in order.
+"""The sequencer batches commands into log entries, and applies ("decides") committed entries in order.
 
 Only one entry is processed at a time. While that entry is synced to disk, commands are collected for the next entry
-(group commit). This rule also keeps the read set simple: when an entry is proposed, all earlier entries are already
-decided. Entries that other nodes proposed arrive committed and are decided in the same way. A follower forwards its
-commands to the leader.
+(group commit). So when an entry is proposed, all earlier entries are already applied, which simplifies the database
+reads for the new entry.
+
+Entries that other nodes proposed arrive committed and are applied in the same way. A follower forwards its commands to
+the leader.
 """
 
 from __future__ import annotations
@@ -47,7 +49,7 @@ COMMITTED_BYTES = 16 * 1024 * 1024
 
 
 class Committed:
-    """The committed entries that other nodes proposed and that this node has not decided yet, in log order.
+    """A queue of committed entries that other nodes proposed and that this node has yet to apply.
 
     The queue grows if the databases are slower than the journal, so it is limited to `COMMITTED_BYTES`.
     """
@@ -105,7 +107,7 @@ class Sequencer:
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(applier)
-        """Holds the stores in memory, and the index and term of the last decided entry."""
+        """Holds the stores in memory, and the index and term of the last applied entry."""
         self._turn_set = self._sweeping = False
         self.committed_entries = Committed()
         self._in_flight: InFlight | None = None
@@ -123,9 +125,9 @@ class Sequencer:
         """Accepts the commands that followers forward."""
         self.decider.catalog_changed = self._on_catalog
         self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
-        """Called for each decided command that changes the catalogue."""
+        """Called for each applied command that changes the catalogue."""
         self.term_began: Callable[[], None] = _ignore
-        """Called when the first entry of a term has been decided."""
+        """Called when the first entry of a term has been applied."""
         self.disk_full: DiskFull | None = None
         """The error with which appends are refused while the disk is full, or None if there is space."""
 
@@ -172,7 +174,7 @@ class Sequencer:
 
     @property
     def _busy(self) -> bool:
-        """Whether an entry is being decided, or any caller is waiting for a response."""
+        """Whether an entry is being processed, or any caller is waiting for a response."""
         in_flight = self._in_flight
         deciding = in_flight is not None and not (
             in_flight.own and all(pending.future.done() for pending in in_flight.waiting)
@@ -264,7 +266,7 @@ class Sequencer:
         self._wake()
 
     def _begin(self, entry: Entry) -> None:
-        """Start processing a committed entry. The entry is decided once its read set has been fetched."""
+        """Start processing a committed entry: read the data that it needs from the database, and then apply it."""
         try:
             decidable, waiting = committed_entry(entry, self._forwarding.take_applied)
         except CodecError as error:
@@ -286,7 +288,7 @@ class Sequencer:
         self._decide_when_ready(in_flight)
 
     async def _search(self, in_flight: InFlight) -> None:
-        """Search the database for events that match the entry's append conditions, as of before the entry."""
+        """Before the entry is applied, search the database for events that match its append conditions."""
         try:
             for place, command in enumerate(in_flight.entry.proposal.commands):
                 if isinstance(command, Append) and command.condition is not None:
@@ -356,7 +358,7 @@ class Sequencer:
         self._wake()
 
     def _decide_those_before(self, index: int) -> None:
-        """Decide the committed entries before `index`, such as a membership change proposed just before it."""
+        """Apply the committed entries before `index`, for example a membership change that came in between."""
         while self.committed_entries and self.committed_entries.next_index < index:
             entry = self.committed_entries.take()
             decidable, _ = committed_entry(entry, self._forwarding.take_applied)
@@ -410,7 +412,7 @@ class Sequencer:
         return self._consensus.serves and same_term and not self.committed_entries
 
     async def wait_applied(self, index: int, timeout_ms: int) -> None:
-        """Wait until entry `index` is decided on this node. Raises Timeout, ShuttingDown."""
+        """Wait until entry `index` is applied on this node. Raises Timeout, ShuttingDown."""
         if self.decider.applied_index >= index:
             return
         try:

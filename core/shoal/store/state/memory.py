@@ -1,8 +1,10 @@
 """The state of a store in memory: heads of streams, and the tail of events that SQLite has not committed yet.
 
 SQLite transactions are committed rarely. A read therefore takes the positions up to `base` from SQLite and the later
-positions from the tail, regardless of the writer thread's progress. Nothing is removed from the tail while an entry is
-undecided, because the entry's read set may come from an older state of the database.
+positions from the tail, regardless of the writer thread's progress.
+
+Nothing is removed from the tail while a log entry is in flight, because the database reads for that entry may predate
+the last commit.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def _all_of(rows: list[Row]) -> list[Row]:
 
 
 class Feed(Protocol):
-    """Receives decided changes on the event loop, before the callers get their responses."""
+    """A listener for a store's changes. It is called on the event loop, before the writers get their responses."""
 
     def appended(self, rows: list[Row]) -> None:
         """Handle the rows that an entry appended. The entry's other changes have already been reported."""
@@ -81,10 +83,7 @@ class StoreMemory:
         self._deleted: dict[str, int] = {}
         self._hidden: dict[str, int] = {}
         self.deletes = 0
-        """How many deletes were decided since the node started.
-
-        Removing a stream's oldest events also counts as a delete.
-        """
+        """The number of deletes applied since the node started. Removing a stream's oldest events also counts."""
         self._cuts: deque[tuple[int, Removed]] = deque()
         self.removed = NOTHING_REMOVED
         """The types and tags of the events whose removal SQLite has not committed yet. Append conditions need them."""
@@ -111,16 +110,16 @@ class StoreMemory:
     def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
         """Cache a stream head that a client's read has fetched, if the cache is less than half full.
 
-        Pass the value that `self.times_trimmed` had before the read. If the cache has been trimmed since, the head is
-        not cached, because a newer head may have been evicted during the read.
+        `times_trimmed` is the value of the eviction counter `self.times_trimmed` before the read. If heads were evicted
+        during the read, `head` may be stale and is not cached.
         """
         if times_trimmed == self.times_trimmed and len(self._heads) < HEADS_CACHED // 2:
             self._heads.setdefault(stream_id, head)
 
     def trim(self) -> None:
-        """Evict the heads that SQLite has committed, if the cache is full.
+        """If the cache is full, evict the heads that SQLite has committed.
 
-        Must not be called while an entry is undecided.
+        Must not be called while a log entry is in flight.
         """
         if len(self._heads) > HEADS_CACHED:
             self.times_trimmed += 1
@@ -239,9 +238,9 @@ class StoreMemory:
         return self._hidden
 
     def is_readable(self, stream_id: str, version: int, deletes: int) -> bool:
-        """Return whether an event that was readable earlier is certain to be readable still.
+        """Return true if an event is certainly still readable, and false if it may have been deleted.
 
-        `deletes` is the value that `self.deletes` had when the event was known to be readable.
+        `deletes` is the value of the counter `self.deletes` when the event was last known to be readable.
         """
         if stream_id not in self._heads:
             return self.deletes == deletes
@@ -271,9 +270,9 @@ class StoreMemory:
         return found[0][POSITION] if found else None
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """Return the last position beyond `after` at which a removed event may have matched `query`, or None.
+        """Return the last position at which a removed event may have matched `query`.
 
-        Only the removals that SQLite has not committed are considered.
+        Returns None unless that position is greater than `after`. Only removals that SQLite has not committed count.
         """
         position = last_match(query, self.removed.last_of)
         return position if position > after else None

@@ -164,8 +164,8 @@ class MemoryTail:
     def candidates(self, selection: EventFilter, low: int, high: int, *, backward: bool) -> Iterator[Row]:
         """Return the rows with positions from `low` to `high` that may match `selection`.
 
-        The rows are in order and without duplicates. Each item of a query contributes either the rows with its rarest
-        tag or the rows with any of its types, whichever are fewer. Consume the iterator before the tail changes.
+        The rows are in order and without duplicates. Each item of a query is looked up in the index that gives fewer
+        rows: by the item's rarest tag, or by its types. Consume the iterator before the tail changes.
         """
         items = items_of(selection)
         if items is None or not self._rows:

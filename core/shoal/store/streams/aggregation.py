@@ -154,7 +154,7 @@ class Aggregation:
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
-        # A right fold handles the oldest events last, so no snapshot can stand in for them if they were removed.
+        # A snapshot cannot make up for removed events in a right fold, which reaches the oldest events last.
         if at is None or direction == "backward":
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)

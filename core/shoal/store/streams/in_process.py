@@ -120,9 +120,8 @@ class InProcessStreams(Streams):
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
         """Yield the events of `tail` in small pages, as pairs of (events, head).
 
-        `head` is the store's last position if the page has caught up with it, and None otherwise. The caller may clear
-        the list to free its events. `consistency` applies only to the read that checks whether `since` is in the right
-        unit.
+        `head` is the store's last position if the page reaches that position, and None otherwise. The caller may clear
+        the list to free memory. `consistency` applies only to the read that validates `selection.since`.
         """
 
     async def read_event(

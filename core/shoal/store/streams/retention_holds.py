@@ -1,4 +1,4 @@
-"""Protects events from removal while a subscription has not settled them."""
+"""Protects events from removal until each subscription has finished with ("settled") them."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ RECORDED_AT_ONCE: Final = 1_000
 
 
 class Backlog(NamedTuple):
-    """The events of a stream that a subscription has not settled.
+    """The events of a stream that a subscription has yet to process.
 
-    `first` is the first unsettled version, and `held` the first version that is still protected from removal.
+    `first` is the version of the first such event. `held` is the first version that is still protected from removal.
     """
 
     subscription: str
@@ -37,11 +37,10 @@ class Backlog(NamedTuple):
 
 
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
-    """Return the current time if the subscription's retention hold has expired, else None.
+    """Return the current time if the subscription has been stalled for too long, and None otherwise.
 
-    The hold expires when the subscription has been stalled for too long. An expired hold protects only recent events. A
-    hold can expire only while the clock is trusted, because otherwise a large clock correction could end the
-    protection.
+    Such a subscription protects only recent events from removal. The result is always None while the clock is not
+    trusted, so that a large clock correction cannot end the protection.
     """
     now_us = context.steady_us()
     if now_us is None:
@@ -51,7 +50,7 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
 
 
 async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) -> list[Backlog]:
-    """Return a `Backlog` for each subscription that may not have settled the versions `first` to `end - 1`."""
+    """Return a `Backlog` for each subscription that may still need any of the versions `first` to `end - 1`."""
     found: list[Backlog] = []
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
@@ -76,7 +75,7 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
 
 
 async def _names(context: StoreContext, stream_id: str, first: int, end: int) -> Removed:
-    """Return the last position of each event type and tag among the versions from `first` to `end - 1`."""
+    """Map each event type and tag in versions `first` to `end - 1` to the last position at which it occurs."""
     parts = []
     for low in range(first, end, SCAN_LIMIT):
         high = min(end, low + SCAN_LIMIT) - 1
@@ -95,9 +94,9 @@ def selects_stream(selector: Selector, stream_id: str) -> bool:
 
 
 def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
-    """Return whether the selector may match any of the events to be removed that follow position `after`.
+    """Return whether the selector may match an event that is about to be removed.
 
-    `removed` gives the last position of each type and tag among those events.
+    Only positions greater than `after` count. `removed` gives the last position of each type and tag being removed.
     """
     selection = selector.selection
     if selection.types:
@@ -109,7 +108,7 @@ def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
 
 
 async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
-    """Record in a system stream which unsettled events will be lost by removing the versions before `end`.
+    """Record in a system stream that subscriptions will miss events, because versions below `end` are removed.
 
     The record is made durable before the removal, even if the disk is full
     (`shoal.store.pipeline.proposal.needs_space`). Raises DiskFull if the reserved disk space is also used up, in which

@@ -76,10 +76,10 @@ async def read_backward(
 async def tail_all(
     context: StoreContext, selection: EventFilter, at: int
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
-    """Yield pages of the selected events after position `at` indefinitely.
+    """Yield (events, head) pairs indefinitely, with the selected events after position `at`.
 
-    A page that reaches the store's last position is yielded together with that position. The caller must then wait for
-    new events.
+    `head` is None until a page reaches the end of the store. It is then the store's last position, and the caller must
+    wait for new events.
     """
     limits = context.limits
     count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)
@@ -90,7 +90,7 @@ async def tail_all(
 
 
 def _still_readable(memory: StoreMemory, rows: list[Row], deletes: int) -> list[Row]:
-    """Filter out the rows whose streams were deleted during the SQLite query, even rows taken from memory."""
+    """Drop the rows whose streams were deleted while the SQLite query ran. This includes rows read from memory."""
     if memory.deletes == deletes:
         return rows
     return [row for row in rows if memory.is_readable(row[STREAM_ID], row[VERSION], memory.deletes)]

@@ -161,8 +161,8 @@ class LocalStreams(InProcessStreams):
         count = size = 0
         for write in writes:
             stream_id = write.stream_id
-            # The id of a recently appended stream is known to be valid, so it is not validated again. The exception is
-            # a system stream, to which clients may not append.
+            # Skip validating the stream id if the stream was recently appended to. Always validate the id of a system
+            # stream, because clients may not append to those.
             if (
                 type(stream_id) is not str
                 or stream_id not in memory.tail

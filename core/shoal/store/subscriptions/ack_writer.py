@@ -16,10 +16,10 @@ POSITION_BYTES = 10
 
 
 class AckWriter:
-    """Submits a subscription's `Settle` commands, and tracks the callers that wait for them.
+    """Replicates a subscription's acks and nacks as `Settle` commands, and tracks the waiting callers.
 
-    A reset of the subscription starts a new generation (`life`), which gets a new writer. The dispatcher calls
-    `request`, `submit` and `finish` in that order. Each caller's future resolves to the new checkpoint.
+    The dispatcher calls `request`, `submit` and `finish` in that order. Each caller's future resolves to the new
+    checkpoint. Resetting the subscription changes its `life` number, and requires a new writer.
     """
 
     def __init__(self, context: StoreContext, name: str, life: int) -> None:
@@ -27,9 +27,9 @@ class AckWriter:
         self._name = name
         self._life = life
         self.requested: asyncio.Future[int] | None = None
-        """The future of the next command, which all callers share until that command is submitted."""
+        """The future for the next command to be submitted. All callers that wait for that command share it."""
         self.in_flight: asyncio.Future[int] | None = None
-        """The future of the command that was submitted and is not decided yet."""
+        """The future for the command that was submitted and is not applied yet."""
 
     @property
     def idle(self) -> bool:

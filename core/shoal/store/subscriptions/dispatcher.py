@@ -33,7 +33,7 @@ PAUSE_S = 1
 """How long consumers wait before they try again, after a `Settle` command has failed."""
 REPLAY_ROWS = 1_000
 ADVANCE = 100_000
-"""Store the checkpoint once it can advance by this many positions, so that a restart need not search them again."""
+"""Save the checkpoint when it lags by this many positions, so that a restart need not scan them again."""
 
 _log = logging.getLogger(__name__)
 
@@ -75,7 +75,10 @@ class Dispatcher:
         )
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
-        """Start delivering afresh, on creation or after a reset. A batch begun before the reset will be empty."""
+        """Initialise the delivery state, on creation or after a reset.
+
+        A batch that is being read during the reset is returned empty.
+        """
         self.delivery = delivery
         self._writer = AckWriter(self._context, self._name, delivery.life)
         self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
@@ -236,8 +239,8 @@ class Dispatcher:
             items = await self._lease_next(delivery, consumer, count)
             if not items:
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
-                    # Replicate now, even with lazy acks, because this consumer gets no events until the acks are
-                    # stored.
+                    # Replicate now, even if `ack_durability` is `lazy`: the consumer gets no more events until its acks
+                    # are stored.
                     self._replicate_soon()
                 break
             batch = await self._load_batch(delivery, items)
@@ -246,8 +249,8 @@ class Dispatcher:
     async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
         """Read from the source until events can be leased to `consumer`, and return the leased items.
 
-        Returns nothing if the delivery window is full or the source is exhausted. Reading continues while all ready
-        events are reserved for other consumers.
+        Events that are reserved for other consumers do not stop the reading. The result is empty if the source is
+        exhausted or the limit on outstanding events is reached.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -294,7 +297,7 @@ class Dispatcher:
 
     def _advance(self, delivery: Delivery) -> None:
         if delivery.unreplicated:
-            # Leasing may have parked events that follow a parked event of the same stream. Replicate that change.
+            # An event is parked automatically if an earlier event of its stream is parked. Replicate such changes.
             self._replicate()
         if delivery.reached - delivery.checkpoint >= ADVANCE:
             self._replicate_soon()
@@ -336,7 +339,7 @@ class Dispatcher:
             found = await self._context.read_applied(
                 self._context.queries.replaying, self._name, after, REPLAY_ROWS
             )
-        # Request the replay again after any error or cancellation, so that the next call loads the events.
+        # After an error or cancellation, set the flag again so that the next call retries the load.
         except BaseException:
             delivery.replays_wanted = True
             raise
@@ -402,9 +405,9 @@ class Dispatcher:
 
     @property
     def reached(self) -> int:
-        """The position up to which every matching event is settled.
+        """The position up to which the subscription has finished with every matching event.
 
-        While the source is listening, no new event has matched, so the position can advance to the store's head.
+        If the source is idle and waiting for a match, this position can advance to the end of the store.
         """
         if self._source.listening:
             self.delivery.advance(self._context.memory.state.position)
@@ -446,7 +449,7 @@ class Dispatcher:
         self._require_running()
         self._expire()
         self.delivery.extend(leases, self._context.now_ms(), self._context.memory.state.position)
-        self._wake()  # a consumer with an overdue lease can now receive events again
+        self._wake()  # the lease is no longer overdue, so its consumer may receive events again
         self._set_timer()
         return self.delivery.checkpoint
 
@@ -471,7 +474,7 @@ class Dispatcher:
         return await self._settle()
 
     async def skip_parked(self, after: int, through: int) -> int:
-        """Settle the parked events in a range of positions, and return how many.
+        """Discard the parked events in a range of positions, and return how many.
 
         Events that are currently being delivered are left alone.
         """

@@ -1,4 +1,4 @@
-"""Counts the events that a subscription has not settled. Counts are cached, so each position is searched once."""
+"""Counts the events that a subscription has yet to process. Counts are cached, so each position is searched once."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ NEWEST_PAYLOADS: Final = 20
 
 @dataclass(slots=True)
 class _Block:
-    """The matches among the positions from `low` to `high`.
+    """The number of matching events with positions from `low` to `high`.
 
-    Only the blocks that a consumer has reached keep their `positions`, so that a long backlog takes little memory. A
-    block is `outdated` if some of its events may have been deleted.
+    To save memory, the `positions` of the matches are kept only once a consumer has reached the block. `outdated` is
+    true if some of the events may have been deleted.
     """
 
     low: int
@@ -42,7 +42,10 @@ class _Block:
 
 
 class Lag:
-    """Counts the unsettled events of a subscription. A reset starts a new `life`, which needs a new counter."""
+    """Counts the events that a subscription has yet to process.
+
+    Resetting the subscription changes its `life` number, and requires a new counter.
+    """
 
     def __init__(self, context: StoreContext, selector: Selector, life: int) -> None:
         self.selector = selector
@@ -63,7 +66,7 @@ class Lag:
 
     @property
     def events(self) -> int:
-        """An upper bound on the number of unsettled events. Every `uncounted` position is assumed to match."""
+        """An upper bound on the lag in events. Every position that was not searched yet is assumed to match."""
         return self.uncounted + sum(
             block.matches if block.positions is None else len(self._unsettled(block.positions))
             for block in self._blocks
@@ -94,7 +97,10 @@ class Lag:
             block.outdated = True
 
     async def count(self, steps: int, payloads: int) -> None:
-        """Continue counting, for at most `steps` search steps and `payloads` new payloads. Raises Timeout."""
+        """Continue counting. Runs at most `steps` searches and decodes at most `payloads` new event payloads.
+
+        Raises Timeout.
+        """
         async with self._lock:
             limit = None if self.selector.residual is None else self._searched + payloads
             head = self._context.memory.state.position
@@ -142,7 +148,7 @@ class Lag:
             last.positions = array("q", (*last.positions, *(block.positions or ())))
 
     def _replace(self, old: _Block, new: _Block) -> None:
-        """Replace the first part of the block `old` with `new`, the result of searching that part again."""
+        """Update block `old` with `new`, the result of a repeated search that may cover only the start of `old`."""
         index = next((index for index, block in enumerate(self._blocks) if block is old), None)
         if index is None:  # the block was settled during the search
             return

@@ -193,8 +193,8 @@ class LocalSubscriptions(Subscriptions):
     def _as_stored(self, name: str, definition: Definition) -> Definition:
         """Return the definition in the form in which it is stored.
 
-        Feature level 1 stores the selector's numbers rounded. At later feature levels they are rounded only to match an
-        existing subscription that was created at feature level 1.
+        At feature level 1, the numbers in the selector are rounded. At later levels they stay exact, unless the
+        subscription already exists with the rounded numbers.
         """
         rounded = round_numbers(definition)
         known = self._context.memory.subscriptions.get(name)
@@ -346,11 +346,11 @@ class LocalSubscriptions(Subscriptions):
     async def push(
         self, name: str, consumer: str, prefetch: int | None = None, check: Check | None = None
     ) -> AsyncGenerator[builtins.list[Delivered], None]:
-        """Yield batches indefinitely, whenever the consumer has leased fewer than `prefetch` events.
+        """Yield batches of events indefinitely, keeping at most `prefetch` events leased to the consumer.
 
-        If the generator is closed, the consumer counts as lost. `check` raises an error if the caller may not use the
-        subscription. Raises NotFound, also when the subscription is deleted, and AlreadyExists while the consumer is
-        connected.
+        Closing the generator is treated as a crash of the consumer. The `check` callback raises an error if the caller
+        may not use the subscription. Raises NotFound if the subscription is missing or gets deleted, and AlreadyExists
+        if the consumer is already connected.
         """
         check_text(consumer, CONSUMER_BYTES, "consumer")
         if prefetch is not None:
@@ -383,7 +383,8 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # A position lookup lets other tasks run, which may change the items. Repeat until a pass needs no lookup.
+            # Other tasks can change the delivery state while a position is looked up. Repeat until a pass needs no
+            # lookup.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             items = dispatcher.delivery.find(wanted)
@@ -393,7 +394,7 @@ class LocalSubscriptions(Subscriptions):
             for stream_id, version in unknown:
                 positions[stream_id, version] = await self._position_of(stream_id, version)
         for stream_id, version in wanted - items.keys():
-            # An event outside the delivery window is accepted only if it is already settled.
+            # The event is not awaiting an ack. That is an error, unless the subscription has already finished with it.
             if not dispatcher.delivery.is_settled(positions[stream_id, version]):
                 raise LeaseExpired(
                     f"event {version} of {stream_id!r} is not currently delivered to any consumer; nothing was settled"
@@ -640,7 +641,7 @@ class LocalSubscriptions(Subscriptions):
                         await self._count(subscriptions[name], len(subscriptions))
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
-        """Continue counting a subscription's lag, with 1/`sharing` of the work that one call may do."""
+        """Continue counting a subscription's lag. `sharing` is how many subscriptions share the work budget."""
         await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:
