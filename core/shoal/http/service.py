@@ -67,7 +67,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
 )
 
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
-"""The read-only handlers that run work in a thread but take no `ReadQuery`."""
+"""Handlers that run work in a thread and are read-only, although they take no `ReadQuery`."""
 
 _log = logging.getLogger(__name__)
 
@@ -178,7 +178,7 @@ class Service:
         return response
 
     def _default(self, struct: type[msgspec.Struct]) -> msgspec.Struct:
-        """Return a `struct` with default values. Raises InvalidRequest if a parameter is required."""
+        """Return an instance of `struct` with all defaults. Raises InvalidRequest if it has a required field."""
         found = self._defaults.get(struct)
         if found is None:
             found = self._defaults[struct] = params.parse(struct, "")
@@ -209,7 +209,7 @@ def _only_reads(route: Route[Any], query: msgspec.Struct) -> bool:
 
 
 async def _require_history(call: Call, in_query: str | None) -> None:
-    """Raise OtherHistory if the request's header or query names a history that is not the store's."""
+    """Raise OtherHistory if the history id in the request's header or query differs from the store's history id."""
     for history in (call.header(HISTORY), in_query):
         if history is not None:
             await call.store.require_history(history)

@@ -47,7 +47,7 @@ class SingleNode:
         }
 
     def obstacle(self) -> Unavailable | None:
-        """Always None, because the node does not depend on other nodes."""
+        """Return None: a standalone node is never unavailable because of other nodes."""
         return None
 
     @property

@@ -75,7 +75,7 @@ def event(recorded: Event, media: str) -> RecordedEvent:
 
 
 def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
-    """Convert an event like `event` does, but into the subclass `shape`, with the extra fields in `more`."""
+    """Convert an event for a response, as an instance of the class `shape` with the extra fields in `more`."""
     data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
     metadata, metadata_base64 = _metadata(recorded, media)
     tags: Any = recorded.tags
@@ -230,7 +230,7 @@ def _stored(content_type: str) -> str | None:
 
 
 def event_fields(event: Event) -> dict[str, Any]:
-    """Return the event's fields for CLI output. Unlike a response, these decode CBOR and always have `clock_time`."""
+    """Return the event's fields for CLI output, with CBOR decoded and `clock_time` always present."""
     return {
         "stream_id": event.stream_id,
         "version": event.version,

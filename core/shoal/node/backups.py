@@ -1,9 +1,8 @@
 """Backups of a running node: all its databases as one file, sent in parts while the node continues to serve.
 
-Most of a backup consists of events, which are read in small transactions. The remaining data must be read in one
-transaction, as of one log entry. SQLite cannot truncate its write-ahead logs while that transaction is open. The
-remaining data is therefore spooled to a temporary file first, so that a slow receiver cannot keep the transaction open.
-The temporary file disappears when the process exits.
+Events are read in small transactions. All other data must be read in one transaction, during which SQLite cannot
+truncate its write-ahead logs. That data is therefore spooled to a temporary file first, so that a slow receiver cannot
+keep the transaction open. The temporary file disappears when the process exits.
 """
 
 from __future__ import annotations
@@ -87,7 +86,7 @@ class Backups:
         yield writer.foot(Foot(exporter.index, exporter.cursor))
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
-        """Yield the parts. While appends are in progress, pause between parts so that the backup uses half the time."""
+        """Yield the parts. While appends are in progress, throttle the backup to a duty cycle of 50%."""
         loop, counters = asyncio.get_running_loop(), self._node.sequencer.decider.counters
         began, entries = loop.time(), counters.entries
         async for part in parts:
@@ -97,7 +96,7 @@ class Backups:
             began, entries = loop.time(), counters.entries
 
     def _head(self, before: Since | None) -> BackupHead:
-        """The file's header. Raises InvalidRequest if the previous backup belongs to another history."""
+        """Return the file's header. Raises InvalidRequest if the previous backup has a different history id."""
         node = self._node
         history = history_id(node.driver.core.configuration, node.info()["cluster_id"], 0)
         made_us = node.dependencies.clock.epoch_ms() * 1_000

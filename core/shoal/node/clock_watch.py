@@ -20,7 +20,7 @@ from shoal.system.durable import write_durably
 
 CLOCK_FILE: Final = "steady-clock.json"
 FIRST_SAVE_MS: Final = 60_000
-"""The initial interval between saves, short enough for brief runs. It doubles after each save, up to an hour."""
+"""The first interval between saves, short so that a short-lived process saves too. It doubles up to an hour."""
 
 _log: Final = logging.getLogger("shoal.clock")
 

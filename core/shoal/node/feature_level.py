@@ -18,8 +18,8 @@ from shoal.raft.membership import with_level
 class FeatureLevel:
     """Reads and raises the feature level.
 
-    `raise_files` durably marks this node's files with a level. A release that does not support that level then refuses
-    to open the files.
+    The callback `raise_files` durably writes a level into this node's files, so that older releases refuse to open
+    them.
     """
 
     def __init__(
@@ -34,10 +34,7 @@ class FeatureLevel:
         self._raise_files = raise_files
         self._entropy = entropy
         self.others: Callable[[], Mapping[str, int]] = dict
-        """Returns the highest supported level of each other member, by node id.
-
-        A member that has not connected has 0.
-        """
+        """Returns a map from each other member's id to its highest supported level, or to 0 if it has not connected."""
 
     def status(self) -> LevelStatus:
         """Return the confirmed level, the latest level, and the reasons why the latest cannot be confirmed yet."""

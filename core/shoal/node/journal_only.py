@@ -90,10 +90,9 @@ class JournalOnly:
             self._sequencer.take(entries)
 
     def _accepts(self, message: Message) -> bool:
-        """Return whether there is space for a leader's message in memory or, on a witness, in the journal.
+        """Return whether a leader's message fits in memory or, on a witness, in the journal.
 
-        A message that does not fit is dropped rather than queued. Its journal write would wait for space, and would
-        delay any vote that has to be written after it.
+        A message that does not fit is dropped. If it were queued, its journal write would block and delay later votes.
         """
         if not isinstance(message, Append):
             return True

@@ -83,7 +83,7 @@ class RaftLeadership:
 
     @property
     def has_decided_all(self) -> bool:
-        """Whether this node serves as the leader and has applied every committed entry.
+        """Whether this node is the leader, is ready to serve, and has applied every committed entry.
 
         A quorum may commit entries before the local disk has written them, and they are applied only after that write.
         """
@@ -95,7 +95,7 @@ class RaftLeadership:
         return self._driver.core.leader
 
     def require_leader(self) -> None:
-        """Raises an error with the reason if no leader has been known for longer than `PATIENCE_MS`."""
+        """Raise an error that explains the cause if there has been no leader for longer than `PATIENCE_MS`."""
         if self._driver.core.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
             raise self.why_leaderless()
 

@@ -4,7 +4,7 @@ No node may use the directory during the restore. All functions do blocking I/O.
 
 The databases are built and verified like a copy from another node (`shoal.storage.transfer.importer`). Until they are
 complete, `db/CURRENT` marks the directory as being restored, and every release refuses to start on it. Only the last
-step writes the name of the database generation to `db/CURRENT`, so an interrupted restore can simply be run again.
+step points `db/CURRENT` at the new databases, so an interrupted restore can simply be run again.
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def _fill(
 
 
 def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None], *, last: bool) -> None:
-    """Import a backup. Unless it is the `last`, import only its events, since the last contains all other data."""
+    """Import one backup of a chain. All but the last contribute only events, since the last has all other data."""
     for chunk in backup.chunks():
         importer.feed(chunk, events_only=not last)
         progress(len(chunk))

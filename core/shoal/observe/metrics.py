@@ -106,7 +106,7 @@ _NODE_METRICS: Final = frozenset(
         "telemetry_handlers_failed_total",
     }
 )
-"""The metrics visible to a token limited to some streams. Other metrics would leak names or data of other streams."""
+"""The metrics that a stream-restricted access token may read. The others would reveal data about other streams."""
 _CONFLICTS: Final = frozenset({"wrong-expected-version", "condition-failed"})
 _BOUNDS_S: Final = (
     *(0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05),
@@ -207,8 +207,8 @@ class Metrics:
     ) -> tuple[bytes, str]:
         """Return the metrics page and its content type. Safe to call from any thread.
 
-        `stats` contains the counters of the node and its HTTP server, which the caller has read on the thread that
-        updates them. If `names` is false, only the process metrics and `_NODE_METRICS` are included.
+        `stats` contains the counters of the node and its HTTP server. The caller must read them on the thread that
+        updates them. With `names=False`, only the process metrics and `_NODE_METRICS` are included.
         """
         # prometheus_client takes 1.2 MB of memory, so it is imported only at the first scrape.
         from prometheus_client import (

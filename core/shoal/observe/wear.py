@@ -33,7 +33,7 @@ class Wear(msgspec.Struct, frozen=True):
 
 
 class WearMeter:
-    """Measures disk writes from the moment it is created. `written` returns the kernel's byte count for the process."""
+    """Measures disk writes since its creation. The callback `written` returns the bytes the process has written."""
 
     def __init__(
         self, written: Callable[[], int | None] = bytes_written, now_s: Callable[[], float] = time.monotonic

@@ -17,7 +17,7 @@ from shoal.peers.link import FAREWELL_S, Link
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 RTT_SAMPLES: Final = 16
-"""The number of round-trip samples kept, one per second. It is small so that old delays soon stop slowing elections."""
+"""How many round-trip samples are kept, one per second. Few, so that a past delay soon stops affecting elections."""
 SILENT_MS: Final = 1_250
 """A peer that is silent for this long is shown as down, but stays connected. Peers are pinged every second."""
 EXTRA_PING_MS: Final = 250

@@ -16,7 +16,7 @@ _TEXT_MAX: Final = 256
 _INCARNATION_BYTES_MAX: Final = 64
 _RUN_BYTES_MAX: Final = 16
 STARTS_MAX: Final = 32
-"""The maximum number of its recent process starts that a node reports to peers."""
+"""How many of its most recent process starts a node reports to peers."""
 KNOWN_MAX: Final = 64
 """The maximum number of other nodes' addresses in a hello."""
 
@@ -38,11 +38,12 @@ SAME_NAME: Final = "same-name"
 
 
 class Hardware(msgspec.Struct, frozen=True, array_like=True):
-    """Identifies a node's machine by `digests` of its serial numbers (shoal.system.hardware).
+    """Identifies a node's machine (shoal.system.hardware).
 
-    `digests` is empty in a container. `waits` is true if the node has detected a change of its hardware, and `accepted`
-    is true once an operator has confirmed the change. `accepts` contains the digests of a peer whose hardware change an
-    operator has just confirmed through this node.
+    - `digests` are hashes of the machine's serial numbers. In a container there are none.
+    - `waits` is true if the node has detected a change of its hardware.
+    - `accepted` is true once an operator has confirmed that change.
+    - `accepts` has the digests of a peer whose hardware change an operator has just confirmed through this node.
     """
 
     digests: tuple[bytes, ...] = ()
@@ -54,10 +55,10 @@ class Hardware(msgspec.Struct, frozen=True, array_like=True):
 class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
     """Identifies a node's process, so that a node on a cloned SD card can be told from the original.
 
-    A clone has the same name, key and incarnation as the original. `run` is random bytes drawn at each start, and
-    `boot` counts the starts of the data directory. A node that lost acknowledged entries sets `forgot` until the
-    cluster has made it a learner. `starts` lists the `boot` and `run` of recent starts. Earlier releases send none of
-    these fields, so their `boot` is 0.
+    - `run` is a random id, drawn at each start.
+    - `boot` counts the starts on this data directory. It is 0 for earlier releases, which send none of these fields.
+    - `forgot` is true if the node has lost acknowledged entries and has not been demoted to a learner yet.
+    - `starts` lists (`boot`, `run`) for recent starts.
     """
 
     run: bytes = b""
@@ -68,11 +69,11 @@ class ProcessInstance(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
-    """The first message in each direction: the sender's identity and addresses, and whether the sender is `empty`.
+    """The first message in each direction, with the sender's identity and addresses. Add new fields at the end.
 
-    `feature_level` is the latest level that the sender's release supports. `known` lists `HOST:PORT` addresses at which
-    other nodes of the cluster may be found; earlier releases neither send nor read this field. Add new fields at the
-    end.
+    - `empty` is true if the sender has no data yet.
+    - `feature_level` is the latest level that the sender's release supports.
+    - `known` lists `HOST:PORT` addresses of other nodes of the cluster. Earlier releases neither send nor read it.
     """
 
     version: int
@@ -121,8 +122,8 @@ AnyControlMessage: TypeAlias = Hello | Welcome | Refusal | Ping | Pong
 class PeerSeen(msgspec.Struct, frozen=True):
     """A peer authenticated by its certificate, with its hello, its key hash and the connection's `HOST:PORT`.
 
-    `reached` is the address at which this node dialled the peer, or empty if it never did. That address may differ from
-    the addresses that the peer advertises.
+    `reached` is the address at which this node dialled the peer, or empty if this node never dialled it. The peer may
+    advertise different addresses.
     """
 
     hello: Hello
@@ -140,7 +141,7 @@ class PeerSeen(msgspec.Struct, frozen=True):
 
     @property
     def addresses_to_try(self) -> tuple[str, ...]:
-        """The addresses to dial. `reached` comes first, because it is known to work even behind port mapping."""
+        """The addresses to dial. The one dialled before comes first, because it works even behind port mapping."""
         return tuple(dict.fromkeys((*([self.reached] if self.reached else ()), *self.announced_addresses)))
 
 

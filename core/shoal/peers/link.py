@@ -1,10 +1,10 @@
 """One connection between two nodes, from the completed TLS handshake until it closes.
 
-    TLS -> hello each way -> both are checked, the acceptor sends welcome -> messages, ping and pong -> end
+Each side sends a hello and checks the other's. The accepting side then sends a welcome, and messages and pings follow.
 
-Only TLS is parsed until the certificate is verified against the cluster's authority, and frames are limited
-to 64 KiB until the hello is accepted. Timeouts count the transport's ticks (one per second) instead of clock
-time, so connections do not age while the process is suspended.
+Only TLS is parsed until the certificate is verified against the cluster's CA, and frames are limited to 64 KiB until
+the hello is accepted. Timeouts count one-second ticks instead of clock time, so they pause while the process is
+suspended.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Owner(Protocol):
         """Handle the response to a ping."""
 
     def link_handler(self, link: Link, protocol: str) -> Callable[[], asyncio.Protocol] | None:
-        """A factory for the protocol that takes over an HTTP or enrolment connection, or None to close it."""
+        """Return a protocol factory to take over an HTTP or enrolment connection, or None to close the connection."""
 
     def link_refused(self, link: Link, refusal: Refusal) -> None:
         """Called when the peer has refused this node."""
@@ -80,8 +80,9 @@ class Owner(Protocol):
 class Link(asyncio.Protocol):
     """One connection to a peer, managed by `owner`.
 
-    `dialled` is true if this node opened the connection. In that case, `wanted` is the id of the node that must be at
-    the other end. With `probes`, the connection closes after the hello.
+    - `dialled` is true if this node opened the connection.
+    - `wanted` is the id of the node that a dialled connection must reach.
+    - `probes` is true if the connection is to close after the hello.
     """
 
     def __init__(
@@ -195,7 +196,7 @@ class Link(asyncio.Protocol):
         if self._transport is None:
             return
         if self._transport.is_closing():
-            self._transport.abort()  # the transport had a second to send its last frames
+            self._transport.abort()  # the last frames have had one second to be sent
             if self.handed_over:
                 self.connection_lost(None)  # asyncio notifies only the protocol that took over
         elif self._protocol == HTTP:

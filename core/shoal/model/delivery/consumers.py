@@ -22,10 +22,11 @@ class _Consumer:
 
     @property
     def can_time_out(self) -> bool:
-        """Whether the consumer can time out, unless it settles or extends an event or makes a new call.
+        """Whether the consumer's inactivity timeout is running.
 
-        An open call counts as activity until one of its events is overdue. After that, the open call proves nothing,
-        because a kernel or a proxy still accepts data for a consumer that is frozen or has lost power.
+        The timeout is suspended while the consumer has an open pull or push connection and none of its events is
+        overdue. An open connection alone proves nothing, because a kernel or a proxy still accepts data for a frozen
+        consumer.
         """
         return not self.busy or self.grant.late
 
@@ -33,7 +34,8 @@ class _Consumer:
 class Consumers:
     """The consumers of a subscription, in order of registration.
 
-    A *call* is one pull request or one push connection. A consumer is *busy* while its call is open.
+    A *call* is one pull request or one push connection. A consumer is *busy* while its call is open. A `Grant` tracks
+    the events sent in one call.
     """
 
     def __init__(self) -> None:
@@ -96,7 +98,7 @@ class Consumers:
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
-        """Record that a lease of `grant` has expired. The grant's open call no longer counts as activity."""
+        """Record that a lease of `grant` has expired. Its consumer can now time out even while connected."""
         if not grant.late and self.is_latest_call(grant) and self._known[grant.consumer].busy:
             self._known[grant.consumer].seen_ms = now_ms
         grant.late = True
@@ -120,7 +122,10 @@ class Consumers:
         return self.active() == name if options.strategy == "single" else name in self._known
 
     def newly_waits_for(self, name: str) -> str | None:
-        """Return the active consumer that `name` waits for, or None if this wait was already reported."""
+        """Return the active consumer, for which the standby consumer `name` is waiting.
+
+        Return None if the previous call for `name` already found the same active consumer.
+        """
         consumer, active = self._known.get(name), self.active()
         if consumer is None or active is None or consumer.waited_for == active:
             return None
@@ -130,7 +135,7 @@ class Consumers:
     # -- leases ----------------------------------------------------------------------------------
 
     def grant(self, name: str) -> Grant:
-        """Return the grant of a registered consumer's latest call."""
+        """Return the `Grant` that tracks the events sent in the consumer's latest pull or push connection."""
         return self._known[name].grant
 
     def leased(self, name: str) -> int:

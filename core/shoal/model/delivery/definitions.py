@@ -33,7 +33,7 @@ OPERATOR_PREFIX: Final = "$"
 
 ORDERING: Final = ("$gt", "$gte", "$lt", "$lte")
 MOST_DEPTH: Final = 64
-"""The maximum nesting depth of a selector, even if events may be nested deeper. Bounds recursion in matching."""
+"""The maximum nesting depth of a selector, which bounds recursion in matching. Events may be nested deeper."""
 
 _SELECTOR = "/selector"
 _OPERATORS = (*ORDERING, "$ne", "$in", "$exists")
@@ -301,7 +301,8 @@ def _check_in(value: Any, pointer: str) -> list[Any]:
     if type(value) is not list or not value:
         raise InvalidRequest(f"$in takes a list that is not empty, not {_describe(value)}", pointer=pointer)
     scalars = [_scalar(each, f"{pointer}/{index}") for index, each in enumerate(value)]
-    # Sort by type first, so that true and 1 stay distinct. The set leaves at most one None; two could not be sorted.
+    # Sort by type first, so that true and 1 stay distinct. Deduplicate before sorting, because comparing None with None
+    # raises TypeError.
     return [each for _, each in sorted({(_RANKS[type(each)], each) for each in scalars})]
 
 

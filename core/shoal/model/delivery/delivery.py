@@ -1,18 +1,14 @@
 """Delivery of one subscription: which consumer gets which event, when a lease expires, and what counts as a failure.
 
-The code is pure: time is an argument. Changes that must be replicated are collected until `take_settlement` returns
-them for one command. The caller then reports with `confirm` that the command was decided, or with `revert` that it was
-not or that its outcome is unknown.
+The code is pure: time is an argument. `take_settlement` returns the changes to replicate as one command. The caller
+then calls `confirm` if the command was applied, or `revert` if it failed or its outcome is unknown.
 
-A consumer processes the events that it was sent in order. So `ack_timeout_ms` runs only for the event that it is
-working on, and for events that it has skipped. When the timeout expires, other consumers may get that event and those
-sent after it. Until another consumer takes the event, the first consumer can still settle or extend the event by its
-lease.
-
-An event has failed when it was nacked, or when it is delivered again because its consumer was lost or took too long.
-After `max_retries` more failures it is parked. With `ordered`, an event is delivered only when the earlier events of
-its stream are settled, or together with them in one batch. When it fails, the later events of its stream are taken back
-from the consumer; when it is parked, they are parked too.
+- A consumer processes events in order, so `ack_timeout_ms` runs only for its current event and for any it skipped.
+- After a timeout, other consumers may take that event and those sent after it. Until then, the lease stays usable.
+- An event fails when it is nacked, or when it is redelivered because its consumer was lost or too slow.
+- An event that still fails after `max_retries` retries is parked (dead-lettered).
+- With `ordered`, an event is delivered only after the earlier events of its stream are settled, or in one batch with
+  them. If an event fails, the leases of later events in its stream end. If it is parked, those events are parked too.
 
 An event is ready, leased, waiting for a retry, or settling. Only the methods under "transitions" and "replication"
 below change that state, and they also update the window, the ready queues and the consumers' leases.
@@ -42,16 +38,16 @@ from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.types import NackAction, SubscriptionOptions
 
 AHEAD_ITEMS: Final = 8_192
-"""The most events tracked besides those in flight. They are ready to lease, or settled beyond the checkpoint."""
+"""How many events may be tracked in addition to `max_in_flight`: those read ahead or settled out of order."""
 
 
 class Delivery:
     """The delivery state of a subscription on the leader. A reset of the subscription creates a new instance.
 
-    `blocked` maps each stream of an ordered subscription to its number of parked events. Events up to position
-    `suspects_through` may have been in flight when this node or an earlier leader stopped. Each of them is *suspect*:
-    it may have caused a crash, so its delivery is recorded durably before it is sent. `extended` covers leases that
-    were extended under an earlier leader. It maps each event's position to the time until which the event is reserved.
+    - `blocked` maps each stream of an ordered subscription to its number of parked events.
+    - Events up to position `suspects_through` are *suspect*: they may have been in flight when a leader crashed, and
+      may have caused the crash. The delivery of a suspect event is recorded durably before the event is sent.
+    - `extended` maps positions to the deadlines of leases that were extended under an earlier leader.
     """
 
     def __init__(
@@ -82,7 +78,7 @@ class Delivery:
         self.delivered = 0
         self.redeliveries = 0
         self.blocked_by_suspect = False
-        """Whether a suspect event made the last `lease` call return nothing. If so, reading more events cannot help."""
+        """Whether the last `lease` call returned nothing because a possible poison event must be delivered alone."""
         self._term = term
         self._failures = dict(state.attempts)
         self._suspects_through = self._suspect_replays_through = suspects_through
@@ -95,7 +91,7 @@ class Delivery:
         self._highest = 0
 
     def next_generation(self, state: SubscriptionState, blocked: Mapping[str, int] | None = None) -> Delivery:
-        """Return the delivery that follows a reset of the subscription. It keeps the consumers but no leases."""
+        """Return a new `Delivery` for use after the subscription is reset, with the same consumers and no leases."""
         new = Delivery(state, self._term, blocked=blocked, consumers=self.consumers.without_leases())
         new.delivered, new.redeliveries = self.delivered, self.redeliveries
         return new
@@ -126,12 +122,12 @@ class Delivery:
 
     @property
     def waits_for_settlement(self) -> bool:
-        """Whether consumers may have to wait for a settlement to free the window or a reserved stream."""
+        """Whether consumers may be waiting for acks to replicate, which frees the window and reserved streams."""
         return not self.capacity() or (self._ready_queues.keeps_streams and self.waiting > 0)
 
     @property
     def is_full(self) -> bool:
-        """Whether the window is full, and can only be freed by moving the checkpoint past unsettled events."""
+        """Whether the window is full and contains an unsettled event, which holds back the checkpoint."""
         return not self.capacity() and self._window.first_unsettled() is not None
 
     @property
@@ -146,7 +142,7 @@ class Delivery:
 
     @property
     def reached(self) -> int:
-        """The position up to which every matching event is durably settled, as far as this node knows."""
+        """The position up to which all matching events are durably settled. It may be ahead of `checkpoint`."""
         first = self._window.first()
         return max(self.checkpoint, self.scanned if first is None else first - 1)
 
@@ -174,7 +170,7 @@ class Delivery:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the delivery can be dropped: it has no consumers, unreplicated changes, retries or suspect events."""
+        """Whether this object can be discarded, because it has no consumers and no state that would be lost."""
         return not (
             self.consumers.count
             or self._changes
@@ -302,7 +298,7 @@ class Delivery:
         return item.suspect and (item.failures > 0 or not self.options.max_retries)
 
     def _count_failure(self, item: Item) -> bool:
-        """Add the event's `pending_failure` to its failures. Return whether the event was parked as a result."""
+        """Count the event's pending failure. Return whether the event ran out of retries and was parked."""
         reason, item.pending_failure = item.pending_failure, ""
         item.failures += 1
         if item.failures > self.options.max_retries:
@@ -380,12 +376,12 @@ class Delivery:
         return gone
 
     def _expire_lease(self, item: Item) -> None:
-        """End the lease of an event whose timeout has expired.
+        """Handle an event whose ack timeout has expired.
 
-        If the consumer has skipped the event, only this lease ends. If the consumer is working on the event and has
-        recently settled or extended others, the timeout restarts. Otherwise the consumer may be dead, and other
-        consumers may take all events that were sent to it. As an exception, an event that this failure would park stays
-        leased as long as the consumer may still be working on it.
+        - If the consumer has skipped the event, only this lease ends.
+        - If the consumer is working on the event and has recently settled or extended others, the timeout restarts.
+        - Otherwise the consumer may be dead, and its leases end. The event itself stays leased if one more failure
+          would park it and the consumer may still be working on it.
         """
         grant = item.grant
         self.last_expired, lapsed = item, [item]
@@ -409,8 +405,8 @@ class Delivery:
     def _note_activity(self, item: Item) -> None:
         """Record that the consumer is alive and has reached `item`, which it is settling or extending.
 
-        The consumer's expired leases are renewed unless another consumer has taken their events. The consumer has
-        already received those events and will process them.
+        Renew the consumer's expired leases, because it has already received those events and will process them. Events
+        that another consumer has taken meanwhile are excluded.
         """
         grant = item.grant
         if grant is NOBODY:
@@ -452,7 +448,7 @@ class Delivery:
     def extend(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
         """Restart `ack_timeout_ms` for leased events, all or none. Raises the same errors as `ack`.
 
-        If an earlier leader issued a lease, its event is withheld for that time, unless it was already redelivered.
+        For a lease from an earlier leader, redelivery is postponed by that timeout, unless it has already happened.
         """
         items, early = self._leased(leases, head)
         self._now_ms = now_ms
@@ -568,7 +564,7 @@ class Delivery:
     def _fail(self, item: Item, reason: str, pause_ms: int) -> None:
         item.failures += 1
         item.pending_failure = ""
-        item.taken = True  # still False if only an earlier leader delivered the event
+        item.taken = True  # may be False so far, if the lease is from an earlier leader
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
@@ -596,7 +592,7 @@ class Delivery:
                 self._park(item, "behind a parked event of its stream")
 
     def _lease(self, item: Item, grant: Grant) -> None:
-        """Lease a ready event to the grant's consumer, and queue it behind the events already sent."""
+        """Lease a ready event to the consumer of `grant`, behind the events already sent to that consumer."""
         item.grant, item.state = grant, LEASED
         item.reached = item.nacked = False
         self._ready_queues.lease(item)
@@ -652,7 +648,7 @@ class Delivery:
             self.give_back(item.later())
 
     def _settle(self, item: Item) -> None:
-        """Settle an event in any state. Its stream stays reserved for its consumer until the command is decided."""
+        """Settle an event. Its stream stays reserved for the same consumer until the settlement is replicated."""
         state = item.state
         if state == SETTLING:
             return
@@ -680,14 +676,14 @@ class Delivery:
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # A replay numbers its attempts from the stored count. Store the higher count, so no lease token is reused.
+        # A replay continues numbering from this count. Take the maximum, so that lease tokens are never reused.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:
             self._parked.parked(item, joins=joins)
 
     def _record(self, item: Item, failures: int, reason: str, *, replaying: bool) -> None:
-        """Queue the failure count for replication. Unless `replaying`, a replayed event stays parked after a crash."""
+        """Queue the failure count for replication. `replaying` says whether a replay resumes after a crash."""
         if item.replay:
             self._changes.park[item.position] = parked(item, reason, failures=failures, replaying=replaying)
         else:
@@ -696,9 +692,9 @@ class Delivery:
     def _pass_unsettled(self, through: int) -> None:
         """Let the checkpoint move past the unsettled events up to position `through`.
 
-        An unsettled event holds the checkpoint back, which forces every later settled event to be tracked. So the
-        unsettled events are recorded as parked events under replay. They keep their leases and retry delays. Events
-        that were never delivered are removed from the window, and are read again when the window has room.
+        While an unsettled event holds the checkpoint back, every later settled event must be tracked. To bound that
+        work, the unsettled events are stored as parked and marked for redelivery. They keep their leases and retry
+        delays. Events that were never delivered leave the window, and are read again when it has room.
         """
         for item in list(self._window.through(through)):
             if item.state == READY and item.attempt == item.failures:
@@ -712,16 +708,16 @@ class Delivery:
                 self._record(item, item.failures, PASSED, replaying=True)
 
     def expect_skipped(self, streams: Mapping[int, str]) -> None:
-        """Record the parked events that a skip command will remove. `streams` maps positions to stream ids.
+        """Note that a command to skip parked events was proposed. `streams` maps their positions to stream ids.
 
-        The events block their streams until `unparked` is called, because the command may fail, or may be decided after
+        The events block their streams until `unparked` is called, because the command may fail, or may be applied after
         its caller has timed out.
         """
         if self.options.ordered:
             self._parked.skipping.update(streams)
 
     def unparked(self, positions: Iterable[int]) -> None:
-        """Record that a command removed parked events. Any still in the window block their stream until settled."""
+        """Record that parked events were skipped. One that is being replayed blocks its stream until settled."""
         for position in positions:
             stream_id = self._parked.skipping.pop(position, None)
             if stream_id is not None and self._window.get(position) is None:
@@ -760,9 +756,9 @@ class Delivery:
             self.replays_wanted = True
 
     def revert(self, now_ms: int) -> None:
-        """Undo the settlement in flight, because it was not decided or its outcome is unknown.
+        """Undo the settlement in flight, because its command failed or has an unknown outcome.
 
-        Its events keep their leases if those are still valid, and otherwise become ready again. For a while, more than
+        Its events keep any leases that are still valid, and otherwise become ready again. For a while, more than
         `max_in_flight` events may be leased.
         """
         settlement = self._end_settlement(decided=False)

@@ -8,11 +8,11 @@ from shoal.model.delivery.window import Item
 
 
 class ParkedStreams:
-    """Counts the parked events of each stream, including those whose park command is not decided yet.
+    """Counts the parked events of each stream, including those whose parking is not replicated yet.
 
-    A stream with parked events is *blocked*: its later events are parked too. If all parked events of a stream are
-    being replayed, a later event *joins* the replay. The replay of a stream *stops* when a replayed event is parked
-    again.
+    - A stream with parked events is *blocked*: its later events are parked too.
+    - If all parked events of a stream are being replayed, a later event *joins* the replay.
+    - The replay of a stream *stops* when a replayed event is parked again.
     """
 
     def __init__(self, totals: Mapping[str, int]) -> None:
@@ -20,7 +20,7 @@ class ParkedStreams:
         self._joined: set[int] = set()
         self._stopped: set[str] = set()
         self.skipping: dict[int, str] = {}
-        """Maps the position of each parked event with a pending skip command to the event's stream id."""
+        """The parked events that a pending command will skip, as a map from position to stream id."""
 
     def blocks(self, stream_id: str) -> bool:
         """Whether the stream has parked events."""
@@ -50,7 +50,7 @@ class ParkedStreams:
                 self._joined.add(item.position)
 
     def revert(self, item: Item, *, was_parked: bool) -> None:
-        """Undo `parked` or `settled`, because the command was not decided."""
+        """Undo a call of `parked` or `settled` whose change could not be replicated."""
         if not was_parked:
             if item.replay:
                 self._count(item.stream_id, 1, 1)

@@ -87,7 +87,7 @@ class ReadyQueues:
     def of(cls, options: SubscriptionOptions, window: Window, held: set[int]) -> ReadyQueues:
         """Build the queues for an existing window.
 
-        `held` lists the positions of settling items whose streams are still reserved for their consumers.
+        `held` lists the positions of events whose acks are not replicated yet. Their streams stay reserved.
         """
         queues = cls(options)
         for item in window:
@@ -201,15 +201,12 @@ class ReadyQueues:
         self._update_place(item, lane)
 
     def let_pass(self, item: Item) -> None:
-        """Record that a leased item is settled, though not yet durably.
-
-        The next item of the stream may now go to the same consumer.
-        """
+        """Allow the stream's next event to go to the same consumer, because `item` was settled locally."""
         if self._ordered:
             self._update_place(item, self._lane(item))
 
     def hold(self, item: Item) -> None:
-        """Add one reservation of the item's stream for the item's consumer."""
+        """Reserve the item's stream for the item's consumer. Reservations are counted, and `free` releases one."""
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
@@ -276,7 +273,7 @@ class ReadyQueues:
             self._ready[home] = self._ready.get(home, 0) + lane.ready
 
     def _head(self, home: str) -> Place | None:
-        """Return the first valid sort key in the queue of `home`, discarding outdated keys before it."""
+        """Return the first valid sort key in the queue of the consumer `home`, discarding outdated keys."""
         queue = self._queues.get(home)
         while queue:
             if self._is_current(home, queue[0]):
@@ -293,7 +290,7 @@ class ReadyQueues:
         return lane is not None and lane.home == home and lane.place == place
 
     def _is_next(self, item: Item) -> bool:
-        """Whether the item's direct predecessor in its stream permits delivery. `_follows` checks earlier items."""
+        """Whether the item's direct predecessor in its stream, if any, is settled or leased in the current batch."""
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 

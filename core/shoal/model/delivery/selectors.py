@@ -51,9 +51,9 @@ _MISSING: Final = _Missing()
 class Selector(msgspec.Struct, frozen=True):
     """A compiled subscription definition. `matches` never raises for a stored row, whatever its payload is.
 
-    `selection` is the part of the test that indexes can evaluate, and `residual` is the rest, or None. `routes` narrows
-    down which new rows must be tested with `matches`. Each route names a stream, a stream id prefix, a pattern, an
-    event type or a tag. The route "any" stands for all rows.
+    - `selection` is the part of the test that indexes can evaluate, and `residual` is the rest, or None.
+    - `routes` is a prefilter: a new row is tested only if it has a listed stream, stream id prefix, pattern, event type
+      or tag. The route "any" admits all rows.
     """
 
     matches: RowTest
@@ -97,7 +97,7 @@ def _tagged(wanted: Any) -> Selector:
     if isinstance(wanted, list):
         return _filtered(EventFilter(tags=tuple(wanted)), tuple(("tag", tag) for tag in wanted))
     tags = tuple(wanted["all"])
-    # A match has all the tags, so routing by one is enough. Choose the longest, which is likely to be the rarest.
+    # A matching event has all the tags, so one tag suffices as a prefilter. The longest is probably the rarest.
     return _filtered(EventFilter(tags=tags, tags_match="all"), (("tag", max(tags, key=len)),))
 
 

@@ -1,4 +1,4 @@
-"""Collects what a delivery has to replicate, and returns these changes as one settlement at a time."""
+"""Collects a subscription's acks and failures for replication, in batches called settlements."""
 
 from __future__ import annotations
 
@@ -52,18 +52,18 @@ class UnreplicatedChanges:
         self._in_flight: Settlement | None = None
 
     def __len__(self) -> int:
-        """Return the number of changes for the next settlement, including `early` positions already in flight."""
+        """Return the number of changes to replicate. Positions in `early` count until their replication completes."""
         return len(self._pending) + len(self.park) + len(self.attempts) + len(self.early)
 
     @property
     def settling(self) -> int:
-        """How many items are settled on this node by commands that are not decided yet."""
+        """How many events are settled locally but not yet replicated."""
         return len(self._pending) + (len(self._in_flight.before) if self._in_flight else 0)
 
     def held(self) -> set[int]:
-        """Return the positions of settling items that were leased.
+        """Return the positions of leased events that are settled locally but not yet replicated.
 
-        Their streams stay reserved for their consumers until the command is decided.
+        Their streams stay reserved for their consumers until then.
         """
         in_flight = self._in_flight.before if self._in_flight else {}
         return {
@@ -86,7 +86,7 @@ class UnreplicatedChanges:
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:
-        """Return where to force the checkpoint if too many events are settled beyond it, or else None."""
+        """If too many events are settled beyond the checkpoint, return a position to advance it to, else None."""
         return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
 
     # -- one settlement at a time ----------------------------------------------------------------
@@ -107,7 +107,7 @@ class UnreplicatedChanges:
         return self._in_flight
 
     def end(self, *, decided: bool) -> Settlement:
-        """End and return the settlement in flight. If it was `decided`, advance the checkpoint."""
+        """End and return the settlement in flight. Advance the checkpoint if the command was applied (`decided`)."""
         settlement, self._in_flight = self._in_flight, None
         if settlement is None:
             raise RuntimeError("no settlement is in flight")
@@ -119,7 +119,7 @@ class UnreplicatedChanges:
     def requeue(
         self, attempts: Iterable[tuple[int, int]], park: Iterable[Parked], is_settled: Callable[[int], bool]
     ) -> None:
-        """Carry the changes of a failed settlement over to the next, except for events settled or changed since."""
+        """Queue the changes of a failed settlement again, except for events that were settled or changed since."""
         for position, failures in attempts:
             if not is_settled(position):
                 self.attempts.setdefault(position, failures)

@@ -18,24 +18,22 @@ READY: Final = 0
 WAITING: Final = 1
 """The event can be delivered again at `due_ms`."""
 LEASED: Final = 2
-"""The event is leased to a consumer. Once the item's `reached` flag is set, the lease ends at `due_ms`."""
+"""The event is leased. Its ack timeout starts when the consumer reaches the event, and ends at `due_ms`."""
 SETTLING: Final = 3
-"""The event was settled or parked on this node, but the command is not decided yet."""
+"""The event was settled or parked on this node, but that change is not replicated yet."""
 
 SPARE_DUES: Final = 256
-"""The heap of due times is rebuilt when it exceeds twice the number of items by this many entries."""
+"""The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DUES` entries."""
 
 
 class Grant:
-    """The events sent to a consumer in one call, which is a pull request or a push connection (`pushed`).
+    """The events sent to a consumer in one pull request or on one push connection (`pushed`).
 
-    Later calls have a higher `number`. The consumer processes its events in the order in which they were sent.
-    `current` is the event that the consumer is presumably working on. `ahead` lists the events sent after `current`,
-    some of which may no longer be leased.
-
-    The grant is `late` when the lease of `current` has expired and the consumer has settled nothing since. Other
-    consumers may then take the events in `lapsed`. If this consumer shows activity again, the remaining lapsed events
-    are leased back to it.
+    - `number` is higher for later grants.
+    - `current` is the event that the consumer is presumably working on, since it processes events in order.
+    - `ahead` lists the events sent after `current`. Some of them may no longer be leased.
+    - `late` means that the lease of `current` has expired and the consumer has settled nothing since.
+    - `lapsed` lists the events that other consumers may then take. If this consumer resumes, it gets back the rest.
     """
 
     __slots__ = ("ahead", "consumer", "current", "lapsed", "last_seen_ms", "late", "number", "pushed")
@@ -61,26 +59,23 @@ class Grant:
 
 
 NOBODY: Final = Grant("")
-"""The grant of an event that this node has never leased."""
+"""The placeholder in `Item.grant` for an event that this node has never leased."""
 
 
 class Item:
     """One event in the window: its position, its state, and its row until it is delivered.
 
-    `failures` counts the failed deliveries, which eventually park the event. `pending_failure` is the reason for a
-    failure that is not counted yet. It is counted on redelivery, and dropped if the consumer settles the event first.
-
-    `attempt` is the number of the latest delivery, and `grant` is the consumer call that received it. The same consumer
-    has received all attempts from `since` on. `call` is the number of the `lease` call that last took the event. In an
-    ordered subscription, `before` and `after` are the event's neighbours in its stream.
-
-    `reached` means that the consumer has worked its way up to this event, and `nacked` that it has nacked the event.
-    `taken` means that the event was leased from this window, and `sent` that it was sent at least once. `queued` means
-    that the event is in the redelivery queue.
-
-    `replay` marks a parked event that is being redelivered, which does not hold back the checkpoint. `stored` marks an
-    event that is not a replay but may be stored as parked. `suspect` marks a possible poison event, which may have been
-    in flight when a node crashed.
+    - `failures` counts the failed deliveries.
+    - `pending_failure` is the reason for a failure that will be counted only if the event is redelivered.
+    - `attempt` is the number of the latest delivery. All attempts from number `since` on went to the same consumer.
+    - `grant` and `call` identify the consumer's request and the batch in which the event was last leased.
+    - `before` and `after` are the event's neighbours in its stream, in an ordered subscription.
+    - `reached`: the consumer has worked its way up to this event. `nacked`: the consumer has nacked it.
+    - `taken`: the event was leased from this window. `sent`: it was sent at least once.
+    - `queued`: the event is in the redelivery queue.
+    - `replay`: the event is parked and is being redelivered. It does not hold back the checkpoint.
+    - `stored`: the event is not a replay, but may be stored as parked.
+    - `suspect`: the event may have been in flight when a node crashed, and so may be a poison event.
     """
 
     __slots__ = (
@@ -175,7 +170,7 @@ class Window:
         return {key: item for key, item in keyed if key in wanted}
 
     def through(self, position: int) -> Iterator[Item]:
-        """Yield the items at or before `position`, except for replays."""
+        """Yield the items at or before `position`, except for parked events that are being replayed."""
         for each in self._order:
             if each > position:
                 return
@@ -230,11 +225,11 @@ class Window:
         item.before = item.after = None
 
     def first_unsettled(self) -> int | None:
-        """The position of the first item that is neither a replay nor settling."""
+        """The position of the first unsettled item, ignoring parked events that are being replayed."""
         return next((item.position for item in self._all_but_replays() if item.state != SETTLING), None)
 
     def first(self) -> int | None:
-        """The position of the first item that is not a replay."""
+        """The position of the first item, ignoring parked events that are being replayed."""
         return next((item.position for item in self._all_but_replays()), None)
 
     def _all_but_replays(self) -> Iterator[Item]:
@@ -243,7 +238,7 @@ class Window:
         return (self._items[position] for position in self._order if not self._missing(position))
 
     def _missing(self, position: int) -> bool:
-        """Return whether the original item at `position` is gone. A replay at that position does not count."""
+        """Return whether the window has no item at `position`, or only a replayed parked event."""
         item = self._items.get(position)
         return item is None or item.replay
 

@@ -21,7 +21,7 @@ from shoal.errors import InvalidRequest
 from shoal.types import Limits
 
 MAX_CONTAINERS: Final = 1_000_000
-"""The most maps and arrays in a document. In memory, empty ones take 25 times their JSON size, 64 times in CBOR."""
+"""The most maps and arrays per document. Decoding expands an empty one 25-fold from JSON and 64-fold from CBOR."""
 
 MAX_DIGITS: Final = 4300
 """The maximum length of an integer in characters, including its sign. The JSON reader has the same limit."""

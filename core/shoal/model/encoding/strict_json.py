@@ -75,8 +75,8 @@ def _count_keys(value: Any, depth: int) -> int:
 def _most_keys(raw: bytes) -> int:
     """Return an upper bound for the number of object members in the text of a valid document.
 
-    The colon after a key always follows a quote or white space, so these pairs of characters are counted. Such pairs
-    inside strings can only increase the count. If the decoded value has this many keys, no key was repeated.
+    It counts the colons that follow a quote or white space, as the colon after a key always does. Colons inside strings
+    can only increase the count. If the decoded value has this many keys, no key was repeated.
     """
     most = raw.count(b'":')
     if most == raw.count(b":"):

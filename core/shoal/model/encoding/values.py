@@ -108,7 +108,7 @@ def _all_finite(members: Iterable[Any]) -> bool:
 def encode_metadata(
     metadata: Mapping[str, Any] | msgspec.Raw | None, limits: Limits, pointer: str = "/metadata"
 ) -> tuple[bytes | None, str | None]:
-    """Encode metadata. Returns None for the bytes if there is no metadata or the mapping is empty."""
+    """Encode metadata, and return the bytes and their content type. Missing or empty metadata has None as bytes."""
     if metadata is None:
         return None, None
     if isinstance(metadata, msgspec.Raw):
@@ -125,7 +125,7 @@ def _encode_json(value: Any, pointer: str) -> bytes:
     try:
         raw = _encode(value)
         if len(raw) > MAX_DIGITS and _unreadable(raw):
-            msgspec.json.decode(raw)  # raises unless the long run of digits is inside a string
+            msgspec.json.decode(raw)  # raises for an overlong number, but not for digits inside a string
     except UnicodeEncodeError:
         reason = "a str contains a lone surrogate, which is not valid UTF-8"
     except ValueError:

@@ -84,8 +84,8 @@ class Append(_Logged, frozen=True, tag=1):
 class AppendExtended(Append, frozen=True, tag=14):
     """An append with sender-supplied timestamps or reused ids of deleted events. Requires feature level 2.
 
-    `reuse_ids` has one element per write: the last version removed by the stream's deletion, or None if ids may not be
-    reused.
+    `reuse_ids` has one element per write. To reuse the ids of a deleted stream, the element must be the last deleted
+    version. None forbids reuse.
     """
 
     writes: list[TimedWrite]  # type: ignore[assignment]
@@ -148,7 +148,7 @@ class SaveSnapshot(_Logged, frozen=True, tag=3):
 
 
 class AppendAndSave(AppendExtended, frozen=True, kw_only=True, tag=22):
-    """Atomically append events and replace an internal snapshot, the `document`. Requires feature level 2.
+    """Atomically append events and replace `document`, a snapshot for internal use. Requires feature level 2.
 
     The only precondition is that the version of `document` is the stored version plus one. `writes` may be empty, and
     may name a stream more than once. An `urgent` command is accepted even while the disk is full.
@@ -187,7 +187,7 @@ class Definition(_Logged, frozen=True):
 
 
 class CreateSubscription(_Logged, frozen=True, tag=7):
-    """Create a subscription. Also succeeds if it exists with the same definition and the options named in `given`."""
+    """Create a subscription, or do nothing if an equal one exists. Only the options in `given` are compared."""
 
     store: str
     name: str
@@ -199,8 +199,8 @@ class CreateSubscription(_Logged, frozen=True, tag=7):
 class ChangeSubscription(_Logged, frozen=True, tag=8):
     """Replace the options of a subscription that are named in `given`, and keep the others.
 
-    `created_us`, here and in the commands below, identifies the intended subscription by its creation time. If it is
-    None, the command applies to whichever subscription has the name when the command is decided.
+    `created_us`, here and in the commands below, identifies the subscription by its creation time. If it is None, the
+    name alone identifies the subscription.
     """
 
     store: str
@@ -232,9 +232,10 @@ class Parked(_Logged, frozen=True):
 class Settle(_Logged, frozen=True, tag=10):
     """Record what the consumers of a subscription have settled in one turn of the event loop.
 
-    `checkpoint` is the new checkpoint, and `settled` lists the settled positions beyond it. `park` lists the events to
-    park, and `unpark` the positions to remove from the parked events. `attempts` lists (position, failure count) pairs.
-    The command applies only if `life` is the subscription's current generation.
+    - `checkpoint` is the new checkpoint, and `settled` lists the settled positions beyond it.
+    - `park` lists the events to park, and `unpark` the positions to remove from the parked events.
+    - `attempts` lists (position, failure count) pairs.
+    - `life` must equal the subscription's `life`, which changes at each reset. Otherwise the command does not apply.
     """
 
     store: str
@@ -307,10 +308,7 @@ class CutStream(_Logged, frozen=True, tag=16):
 
 
 class CorrectTimes(_Logged, frozen=True, tag=17):
-    """Correct the times of the events in a range of positions, or undo the correction whose id is `back`.
-
-    From feature level 2 on.
-    """
+    """Add the time correction `new`, or remove the correction with the id in `back`. Requires feature level 2."""
 
     store: str
     new: Correction | None = None
@@ -366,10 +364,9 @@ Command = (
 
 
 class Origin(_Logged, frozen=True):
-    """The origin of a forwarded command.
+    """Identifies a forwarded command by the forwarding node and the sequence `number` assigned by that node.
 
-    `place` is the command's index in the entry. `node_id` is the node that forwarded it, and `number` is the number
-    which that node assigned to it.
+    `place` is the command's index in the log entry.
     """
 
     place: int
@@ -387,11 +384,12 @@ class StateDigest(_Logged, frozen=True):
 
 
 class Proposal(_Logged, frozen=True):
-    """One log entry: commands in order, and two leader timestamps in microseconds (shoal.model.time.event_time).
+    """One log entry: a list of commands, and two timestamps from the leader (see shoal.model.time.event_time).
 
-    `clock_us` orders events, and `reading_us` is the best known wall-clock time. In entries written by the first
-    release, `reading_us` is the unchecked system clock. `origins` identifies the commands that other nodes forwarded to
-    the leader. `digest` has no influence on decisions.
+    - `clock_us` orders events.
+    - `reading_us` is the best estimate of the wall-clock time. The first release stored the system clock unchecked.
+    - `origins` identifies the commands that other nodes forwarded to the leader.
+    - `digest` does not affect how the commands are applied.
     """
 
     clock_us: int

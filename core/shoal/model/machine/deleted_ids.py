@@ -19,13 +19,14 @@ KNOWN_IDS: Final = 500_000
 class Deletion(msgspec.Struct, frozen=True, gc=False):
     """A stream's latest soft delete or latest cut (a removal of its oldest events).
 
-    The store keeps a running count of the removed ids that it has retained. `total` is that count just after this
-    deletion. An id is counted twice if it is still retained when its stream is deleted again. `known_from` is the
-    version of the first event whose id was retained at the time of the deletion.
+    Ids of removed events are retained for a while to detect retries. A store-wide counter grows with each retained id.
+    An id is counted again if it is still retained when its stream is deleted again.
 
-    The other two fields are set only for a cut. `life_from` is the first version after the stream's latest delete.
-    `uncounted` is the running count just before the first retained id was added. Several cuts may have added ids, so
-    the ids are assumed to be spread evenly between `uncounted` and `total`.
+    - `total` is the counter just after this deletion.
+    - `known_from` is the first version whose id was retained at that time.
+    - `life_from` (cuts only) is the first version after the stream's latest delete.
+    - `uncounted` (cuts only) is the counter before the stream's first retained id was added. The stream's ids are
+      assumed to be spread evenly between `uncounted` and `total`.
     """
 
     epoch_us: int
@@ -35,7 +36,7 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
     uncounted: int | None = None
 
     def first_known(self, visible_from: int, epoch_us: int, total: int) -> int:
-        """Return the version of the first removed event whose id is still retained, or `visible_from` if none is."""
+        """Return the first removed version whose event id has not expired, or `visible_from` if all have expired."""
         ids = visible_from - self.known_from
         if epoch_us >= self.epoch_us + KNOWN_US or ids <= 0:
             return visible_from
@@ -44,12 +45,12 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
         return min(visible_from, self.known_from + forgotten * ids // (self.total - before))
 
     def before_known(self, visible_from: int) -> int:
-        """Return the store's running count of ids just before this stream's first retained id was added."""
+        """Return the store-wide counter of removed ids as it was before this stream's retained ids were counted."""
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 
 def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
-    """Return the record for deleting all events before version `end`, whose ids are retained from `known_from` on."""
+    """Return the `Deletion` of all versions before `end`. Event ids are retained from version `known_from` on."""
     known_from = max(known_from, end - KNOWN_IDS)
     return Deletion(epoch_us, total + end - known_from, known_from)
 
@@ -57,10 +58,10 @@ def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
 def cut(
     last: Deletion | None, visible_from: int, life_from: int, end: int, epoch_us: int, total: int
 ) -> Deletion:
-    """Return the record for removing the versions from `visible_from` up to, but excluding, `end`.
+    """Return the `Deletion` for removing the versions in `range(visible_from, end)`.
 
-    `last` is the stream's previous cut or deletion. Ids that are already retained are not counted again. Otherwise a
-    stream that is cut every hour would make the ids of all other streams expire.
+    `last` is the stream's previous `Deletion`. Ids that it already retains are not counted again towards `KNOWN_IDS`.
+    Otherwise a stream that is trimmed every hour would make the ids of all other streams expire.
     """
     known_from = 0 if last is None else last.first_known(visible_from, epoch_us, total)
     if last is None or known_from == visible_from:

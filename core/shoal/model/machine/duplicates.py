@@ -15,7 +15,7 @@ from shoal.types import Appended, AppendedMany
 def duplicate_of(
     writes: list[Write], stored: list[StoredIds], actual_of: Callable[[str], int], level: int
 ) -> AppendedMany | None:
-    """Return the original result if all events are already stored, or None if no event is.
+    """Detect a retried append: return its original result if all events are stored, or None if none is.
 
     Raises EventIdReused in any other case. `actual_of` returns a stream's version as users see it.
     """
@@ -86,9 +86,8 @@ def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
 def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence[int]) -> AppendedMany | None:
     """Return the append's result if every event is already stored, otherwise None.
 
-    `versions` lists the current version of each stream. The result gives the versions of the stored events, not the
-    stream's current version. A caller may use the result as its next expected version, and must then get a conflict if
-    others have appended in between.
+    `versions` lists each stream's current version, but the result reports the versions of the stored events. A caller
+    that uses the result as its next expected version thus gets a conflict if others have appended since.
     """
     if not all(map(all, stored)):
         return None
@@ -107,7 +106,7 @@ def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence
 
 
 def with_skipped(result: AppendedMany, sent: list[Write], stored: list[Write]) -> AppendedMany:
-    """Return `result` with the `skipped` counts filled in: the events that were `sent` but not `stored`."""
+    """Return `result` with each `skipped` set to the number of events in `sent` minus the number in `stored`."""
     results = [
         Appended(
             each.stream_id,

@@ -1,6 +1,6 @@
 """Feature levels: which rules, commands, fields and file formats are in force.
 
-The level is part of the replicated configuration. Each log entry is decided by the rules of the level that was in force
+The level is part of the replicated configuration. Each log entry is applied by the rules of the level that was in force
 at its index, even if a member applies the entry much later. A new data directory starts at the latest level. Data
 written by an earlier release keeps its level until an operator confirms the next level. Until then, the earlier release
 can still open the data.
@@ -74,7 +74,7 @@ DIGITS_COMPARED: Final = 2
 """From this level on, duplicate detection compares numbers at full precision instead of as doubles."""
 
 CUTS: Final = 2
-"""From this level on, the beginning of a stream can be removed."""
+"""From this level on, the oldest events of a stream can be removed."""
 
 DEVICES: Final = 2
 """From this level on, the `AppendAndSave` command is available. Microcontroller support depends on it."""

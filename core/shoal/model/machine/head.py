@@ -14,8 +14,8 @@ from shoal.types import NO_STREAM
 class Head(msgspec.Struct, frozen=True, gc=False):
     """The replicated state of a stream: its last version, its first readable version, and its tombstone flag.
 
-    `deletion` is None if the stream was never deleted, or was last deleted at feature level 1. In that case, none of
-    its event ids expire.
+    `deletion` describes the latest removal of events, and determines when their ids expire. It is None if nothing was
+    removed, or if the removal was at feature level 1, where ids never expire.
     """
 
     version: int
@@ -35,18 +35,18 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def life_from(self) -> int:
-        """The first version after the latest delete. It is below `visible_from` if old events were removed since."""
+        """The first version after the stream's latest delete, even if retention has since removed that version."""
         removed = None if self.deletion is None else self.deletion.life_from
         return self.visible_from if removed is None else removed
 
     @property
     def begins_at(self) -> int | None:
-        """The first version that can be read, if the beginning of the stream was removed, else None."""
+        """The first readable version if the stream's oldest events were removed, otherwise None."""
         return self.visible_from if self.visible_from > self.life_from else None
 
 
 def heads_in_turn(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
-    """Yield the stream's head before each write, given the initial `heads`. A stream may be written repeatedly."""
+    """Yield each write's stream head as of just before that write, counting earlier writes to the same stream."""
     moved: dict[str, Head] = {}
     for write, before in zip(writes, heads, strict=True):
         head = moved.get(write.stream_id) or before or Head(NO_STREAM)

@@ -1,4 +1,4 @@
-"""The deterministic state machine of a store: it decides a command from the command itself and the stored state.
+"""The deterministic state machine of a store. It *decides* each command: it refuses it, or computes its effect.
 
 Nothing here reads a clock, a file or a random number, so the same entries in the same order give the same decisions on
 every member and after every restart. A decision reads the stored state through a `View`. The caller fetches that data
@@ -78,7 +78,7 @@ class View(Protocol):
         """Return the lowest position greater than `after` at which `query` matches a readable event."""
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """Return a position greater than `after` up to which `query` may match removed events, or None."""
+        """If `query` may match removed events after position `after`, return a position for them, else None."""
 
     def subscription(self, name: str) -> SubscriptionState | None:
         """Return the subscription with this name, or None."""
@@ -102,10 +102,10 @@ class StoreState(msgspec.Struct):
 
 
 class RowsAppended(msgspec.Struct, frozen=True, gc=False):
-    """Rows to store, and the new `heads` of their streams. `own` is true for each row with a caller-supplied id.
+    """Rows to store, and the new `heads` of their streams.
 
-    `freed` lists (stream id, event id) for deleted events whose ids are being reused. The rows of those deleted events
-    must be removed first.
+    `own` has one flag per row, true if the caller supplied the event id. `freed` lists (stream id, event id) for
+    deleted events whose ids are being reused. The rows of those deleted events must be removed first.
     """
 
     rows: list[Row]
@@ -219,7 +219,7 @@ def decide(
     *,
     level: int = LATEST_LEVEL,
 ) -> Decision:
-    """Decide one command, and update `state` if the command is accepted. Raises ShoalError if it is refused.
+    """Compute the effect of one command, and update `state`. Raises ShoalError if the command is refused.
 
     `level` is the feature level that was in force at the command's log entry. A replay uses the same level.
     """
@@ -397,12 +397,10 @@ def _free_deleted_ids(
 ) -> list[tuple[str, bytes | str]]:
     """Remove the reusable ids of deleted events from `stored`, and return those ids.
 
-    Raises EventDeleted if an append repeats a deleted event whose id may not be reused. Reporting a duplicate would be
-    wrong, because the caller could not read the event. Storing the event again would let a late retry undo the delete.
-    An id becomes reusable when it expires, or when the caller names the stream's latest deletion in `reuse_ids`.
-
-    The ids of events that were cut from the beginning of a stream stay in `stored`, so a repeat of a cut event is an
-    ordinary duplicate.
+    - An id is reusable if it has expired, or if the command's `reuse_ids` names the stream's latest deletion.
+    - Any other id of a deleted event raises EventDeleted. Reporting a duplicate would be wrong, because the event
+      cannot be read. Storing the event again would let a late retry undo the delete.
+    - Ids of events trimmed from the beginning of a stream stay in `stored`, and so count as ordinary duplicates.
     """
     reuse_ids = (isinstance(command, AppendExtended) and command.reuse_ids) or [None] * len(command.writes)
     freed: list[tuple[str, bytes | str]] = []
@@ -430,7 +428,7 @@ def _actual(head: Head | None) -> int:
 
 
 def _known_from(state: StoreState, head: Head) -> int:
-    """Return the version of the first event whose id is still retained. Ids of earlier events may be reused."""
+    """Return the first version whose event id is still checked for duplicates. Earlier ids may be reused."""
     if head.deletion is None:
         return 0
     return head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
@@ -457,7 +455,7 @@ def _delete(state: StoreState, view: View, command: DeleteStream, clock_us: int,
 
 
 def _retain(state: StoreState, view: View, command: CutStream | PolicyCommand, clock_us: int) -> Decision:
-    """Decide a command that removes old events or changes the retention policies."""
+    """Compute the effect of a command that removes old events or changes the retention policies."""
     if isinstance(command, CutStream):
         return _cut(state, view, command, clock_us)
     if isinstance(command, SetRetention):
@@ -485,12 +483,11 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 
 
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
-    """Decide whether to store a snapshot.
+    """Check a snapshot, and return the change that stores it.
 
-    The snapshot may refer to a stream or version that does not exist yet, but not to a deleted one.
-
-    The snapshot is stamped with the store's current time, and all later events get a greater time. Comparing the
-    timestamps therefore shows whether the event at the snapshot's version was stored before the snapshot.
+    The snapshot may refer to a stream or version that does not exist yet, but not to a deleted one. It gets the store's
+    current time, and all later events get a greater time. A reader can thus tell whether an event preceded the
+    snapshot.
     """
     head = view.head(command.stream_id)
     if head is not None and head.tombstoned:

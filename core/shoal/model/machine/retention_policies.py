@@ -15,7 +15,7 @@ from shoal.types import MAX_VERSION, Limits, RetentionPlan, RetentionPolicy, Sna
 MOST: Final = 100
 """The maximum number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000
-"""A snapshot protects later events only while there are at most this many, so a stale one cannot fill the disk."""
+"""Retention keeps the events after a snapshot unless there are more than this many, which could fill the disk."""
 
 _LIMITS: Final = ("max_age_ms", "max_count", "max_bytes")
 
@@ -64,10 +64,10 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
 
 
 def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
-    """Return the first version to keep, lowering `end` if needed to keep the events after a recent snapshot.
+    """Return the first version that retention must keep, given the stream's `latest` snapshot.
 
-    The stream contains the versions `first` to `last`, and the retention limits alone would keep the versions from
-    `end` on. The events after the `latest` snapshot are needed to aggregate the stream.
+    The stream contains the versions `first` to `last`. Without a snapshot, the result is `end`. A recent snapshot can
+    lower the result, because the events after the snapshot are needed to aggregate the stream.
     """
     if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
         return end

@@ -74,8 +74,8 @@ def merge(
     """Merge the token file of a node with the shared state.
 
     `held` is the file's current content, or None if there is no file. `before` is the record of the previous merge. A
-    token that has disappeared from the file since then counts as revoked on this node. If the whole file is missing,
-    this rule applies only to tokens whose creation or revocation had not been replicated yet.
+    token removed from the file since that merge counts as revoked. If the whole file is missing, only the tokens with
+    unreplicated changes count as revoked.
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)

@@ -32,9 +32,10 @@ _encode_content = msgspec.msgpack.Encoder().encode
 class StoredId(msgspec.Struct, frozen=True, gc=False):
     """The version and position of the stored event with a given id, and digests of that event's content.
 
-    `rounded` is computed with numbers rounded to doubles, and `exact` with all digits. `stored` is a digest of the
-    bytes as stored. An event that was cut from the beginning of its stream has only the `stored` digest. If the event
-    was deleted with its stream before the cut, only `version` is known.
+    - `rounded` is computed with numbers rounded to doubles, and `exact` with all digits.
+    - `stored` covers the bytes as stored. It is the only digest kept for an event that retention has removed.
+
+    If the event's stream was deleted before that removal, only `version` is set.
     """
 
     version: int
@@ -84,7 +85,10 @@ def stored_id_of(row: Sequence[Any]) -> StoredId:
 
 
 def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
-    """Return a `StoredId` for a removed event, whose `exact` digest matches `event` only if the content is equal."""
+    """Adapt the record of a removed event, which has no `exact` digest, for comparison with `event`.
+
+    The result has the `exact` digest of `event` if the two events have the same bytes, and an empty digest otherwise.
+    """
     tags = encode_tags(event.tags) if event.tags else None
     payload = (event.data, event.content_type, event.metadata, event.metadata_type)
     content = (event.event_type, *payload, tags, event.occurred_us)

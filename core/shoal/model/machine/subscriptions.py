@@ -34,9 +34,11 @@ HOLD_MS: Final = 30 * 86_400_000
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The replicated state of a subscription, without its parked events.
 
-    All matching events up to `checkpoint` are settled. `settled` lists the settled positions beyond the checkpoint in
-    ascending order. `life` is the generation number. `attempts` lists (position, failure count) pairs for unsettled
-    events. `advanced_us` is the store's event time when the subscription last settled an event.
+    - `checkpoint`: all matching events up to this position are settled.
+    - `settled` lists the settled positions beyond the checkpoint, in ascending order.
+    - `life` changes at each reset, which invalidates earlier leases.
+    - `attempts` lists (position, failure count) pairs for unsettled events.
+    - `advanced_us` is the store's event time when the subscription last settled an event.
     """
 
     name: str
@@ -64,12 +66,14 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):
-    """The new state of a subscription, and the changes to its parked events.
+    """The new state of a subscription, and the changes to its parked events, which apply in this order.
 
-    First, parked events beyond the position `forget_after` are removed. Then the events in `park` are parked, replacing
-    any records at the same positions. The positions in `unpark` are removed, and those in `replay` are marked for
-    redelivery. `extended` lists the positions of events whose leases were extended. That list is not part of the state,
-    but the next leader needs it.
+    - Parked events beyond the position `forget_after` are removed.
+    - The events in `park` are parked, replacing any records at the same positions.
+    - The positions in `unpark` are removed, and the positions in `replay` are marked for redelivery.
+
+    `extended` lists the positions whose leases were extended. It is not part of the state, but the next leader needs
+    it.
     """
 
     state: SubscriptionState
@@ -134,7 +138,7 @@ def decide_subscription(
 def _decide_in_generation(
     state: Clocked, known: SubscriptionState, command: Settle | ReplayParked | ExtendLeases
 ) -> Outcome:
-    """Decide a command that belongs to one generation of the subscription."""
+    """Compute the effect of a command that is valid only if the subscription was not reset in the meantime."""
     if isinstance(command, Settle):
         return _settle(state, known, command)
     if isinstance(command, ReplayParked):
@@ -174,7 +178,7 @@ def _start(state: Clocked, start_from: Beginning | int, pointer: str) -> int:
 
 
 def _new_generation(state: Clocked, clock_us: int) -> int:
-    """Return a new generation number, which is the event time, increased if necessary to be unique."""
+    """Advance the store's event time and return it, as a unique id for a creation or reset of a subscription."""
     state.epoch_us = max(state.epoch_us + 1, clock_us)
     return state.epoch_us
 

@@ -32,8 +32,9 @@ def foldl(
 ) -> dict[str, Any]:
     """Fold `events` in order into `initial`, and return the resulting state with its tags kept.
 
-    For an event, its data is folded. For a mapping with a mapping under the key `data`, the inner mapping is folded.
-    Any other mapping is folded as it is. All other items are ignored.
+    - An event contributes its data.
+    - A mapping contributes its value for the key `data` if that value is a mapping, and otherwise itself.
+    - All other items are ignored.
 
     With `exact`, numbers are added in decimal, so that 0.1 and 0.2 give 0.3. A number that a float would round is
     returned as a Decimal, and a sum of more than 700 digits raises InvalidRequest.

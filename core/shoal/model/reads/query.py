@@ -161,7 +161,10 @@ def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilte
 
 
 def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int | None, int | None]:
-    """Return (after, count) for `read_by_event_types`. `count` may be an options mapping. Raises InvalidRequest."""
+    """Parse the paging arguments of `read_by_event_types` into (after, count). Raises InvalidRequest.
+
+    `count` is a number, or a mapping that contains the arguments.
+    """
     if not isinstance(count, Mapping):
         return after, count
     options = dict(count)

@@ -16,7 +16,7 @@ from shoal.model.time.timestamps import Span
 
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
-"""The most numeric steps in a path. Each may be a key or an array index, which doubles the paths SQLite tries."""
+"""The most numeric segments in a path. Each may be a key or an array index, which doubles SQLite's lookups."""
 NUMBER_CHARACTERS: Final = 64
 """A string longer than this is not parsed as a number. The limit bounds the work for each event."""
 
@@ -34,7 +34,7 @@ class DottedPath(FieldPath):
 
 
 class Fields(NamedTuple):
-    """The paths in an event's data to its value and, for a summary event, to its minimum and maximum."""
+    """Where to find the value in an event's data. Pre-aggregated events also have a minimum and a maximum."""
 
     value: FieldPath
     minimum: FieldPath | None = None
@@ -214,7 +214,7 @@ _GOLDEN_RATIO: Final = (1 + 5**0.5) / 2
 
 
 def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[int]:
-    """Sample about `count` keys. Each range gets a share proportional to its weight, spread evenly over the range."""
+    """Pick about `count` integers from `ranges`, evenly spaced within each range and in proportion to `weights`."""
     total = sum(weights) or 1
     found: list[int] = []
     for keys, weight in zip(ranges, weights, strict=True):
@@ -227,7 +227,7 @@ def spread(ranges: Sequence[range], weights: Sequence[int], count: int) -> list[
 
 
 def spread_over_time(known: Sequence[tuple[int, int]], span: Span, count: int) -> list[int]:
-    """Sample about `count` keys whose events are expected to cover `span` evenly.
+    """Pick about `count` database keys so that the times of their events probably cover `span` evenly.
 
     Times are interpolated from `known`, which lists (key, time) for some events, sorted by key.
     """

@@ -9,10 +9,10 @@ best estimate of when the event happened, and may go backwards when a clock is c
 - A plausible reading of quality `rtc` is trusted if it is not before the last event and is within 24 hours of the
   expected time. The expected time is this process's first trusted reading plus the monotonic time since then, so a
   series of small jumps cannot add up to more than 24 hours.
-- While readings are untrusted, time advances with the monotonic clock, and may gain at most one second in total. With
-  an allowance per event, a thousand appends in a second could gain a thousand seconds.
-- An empty store has no last event to count from. It starts from a plausible reading even if that is untrusted, because
-  such a reading is right in most containers. Without a plausible reading, it starts from the build date.
+- While readings are untrusted, time follows the monotonic clock and may run ahead of it by one second in total. If that
+  second were allowed per event, a thousand appends in a second could add a thousand seconds.
+- An empty store starts from a plausible reading even if that is untrusted, because such a reading is right in most
+  containers. Without a plausible reading, the store starts from the build date.
 - `epoch_us` ignores a forward jump of more than 24 hours within one boot, because it could never be moved back. The
   exception is the change from a hardware clock to synchronised time, since a hardware clock without a battery starts at
   the time of the last shutdown.
@@ -48,11 +48,14 @@ def happened_us(reading_us: int, epoch_us: int) -> int:
 
 
 def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_us: int = LAST_US) -> int:
-    """Return an event's time `time_us`, capped at its arrival time `arrived_us` if the clock can be trusted.
+    """Return a sender's timestamp `time_us`, limited to the event's arrival time where that is safe.
 
-    `now_us` is the current time, or None if the clock is not trusted now. The arrival time may itself be wrong, because
-    the board's clock may have been worse than the sender's. So the cap applies in only two cases: the clock has been
-    trusted since the event arrived, or `time_us` is still in the future and must therefore be wrong.
+    The arrival time `arrived_us` may itself be wrong, so the limit applies in only two cases:
+
+    - The local clock has been trusted since the event arrived.
+    - `time_us` is still in the future, and must therefore be wrong.
+
+    `now_us` is the current time, or None if the local clock is not trusted now.
     """
     if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
         return min(time_us, arrived_us)
@@ -62,8 +65,10 @@ def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_u
 class Known(NamedTuple):
     """The state that is kept between clock readings. Offsets are epoch minus monotonic time, in microseconds.
 
-    `anchor` is the offset of the first `synchronised` reading or, until there is one, of the first trusted reading.
-    `ceiling` is the largest offset that an untrusted reading may produce. Both are None before the first reading.
+    - `anchor` is the offset of the first NTP reading or, until there is one, of the first trusted reading.
+    - `ceiling` is the largest offset that an untrusted reading may produce.
+
+    Both are None before the first reading.
     """
 
     anchor: int | None = None
@@ -98,7 +103,7 @@ def evaluate_reading(
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # the last event's time may raise the ceiling only if this node was never synchronised
+    else:  # catch up with the last event's time only if this node has never had NTP time
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False

@@ -29,9 +29,9 @@ TRIP_MS_MAX: Final = 2_000
 READING_US: Final = 10_000
 """The measurement error allowed between two correct clocks, in addition to half the round-trip time."""
 LATER_MS: Final = 5_000
-"""A time set by an operator replaces the known time only if it was set at least this much more recently.
+"""An operator's time replaces the current one only if it was set this long after the current one was confirmed.
 
-The margin is needed because the two ages are measured by different clocks.
+The margin is needed because the two moments are measured by different clocks.
 """
 
 
@@ -45,9 +45,11 @@ SOURCES: Final[Mapping[str, TimeSource]] = {each: each for each in get_args(Time
 class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
     """A node's report of its time. New fields must be added at the end.
 
-    `source` is as in `BoardTime`. `known_by` is the node where the time originated, or empty if there is none. That
-    node got the time from NTP or, if `told` is set, from an operator. `age_s` is the number of seconds since it did so,
-    and `hops` is the number of nodes that have forwarded the time.
+    - `source` is as in `BoardTime`.
+    - `known_by` is the id of the node where the time originated, or empty if there is none.
+    - `told` is true if the originating node got the time from an operator, and false if from NTP.
+    - `age_s` is how many seconds ago the originating node got the time.
+    - `hops` is the number of nodes that have forwarded the time.
     """
 
     time_us: int
@@ -125,7 +127,7 @@ def choose(
         return latest if latest is None or latest.told else _middle([e for e in others if not e.told])
     if latest is not None and latest.told and latest.since_ms > known.since_ms + LATER_MS:
         return latest
-    # Prefer a fresh report of the same time, which is slightly more precise than extrapolating with the local clock.
+    # Prefer a new report from the same origin, which is more precise than extrapolating with the local clock.
     same = [e for e in others if (e.known_by, e.told, e.hops) == (known.known_by, known.told, known.hops)]
     return _steady(known, same[0]) if same else known
 
@@ -133,7 +135,8 @@ def choose(
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
     """Return the lower median of the times, counting each originating node once.
 
-    If the originating node of `before` agrees with the median within its error, return that node's time instead.
+    `before` is the previous choice. Its originating node is kept as long as that node's time is within its measurement
+    error of the median.
     """
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):

@@ -1,8 +1,8 @@
 """Decides whether the time of a board is reliable enough to remove events by their age.
 
-The clock must have been synchronised for 24 hours without a jump. These hours add up across restarts. Downtime can be
-measured only by the wall clock, so it adds to the age of events only after another 24 synchronised hours. A clock that
-is wrong after a restart therefore meets the same delay as a clock that jumps while the node runs.
+The clock must have been synchronised for 24 hours without a jump. These hours add up across restarts. Only the wall
+clock can measure downtime, and it may be wrong after a restart. Downtime therefore counts towards the age of events
+only after another 24 synchronised hours.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ _Amount = Annotated[int, Meta(ge=0)]
 class Observed(msgspec.Struct, frozen=True):
     """An observation of the clock: it showed `wall_us` after a total of `steady_ms` of synchronised running time.
 
-    `gaps_us` records recent downtime, which does not yet add to the age of events. Each key is the value of `steady_ms`
-    at which the downtime starts to count, and each value is the length of the downtime.
+    `gaps_us` records recent downtime, which retention does not yet count towards the age of events. It maps a future
+    value of `steady_ms` to the downtime that is counted from then on.
     """
 
     wall_us: _Amount
@@ -42,9 +42,9 @@ class Observed(msgspec.Struct, frozen=True):
 class ClockState(NamedTuple):
     """A reading of the clock, and how far it is trusted.
 
-    `steady_us` is a safe lower bound for the current time. It is None while the clock must still stay synchronised for
-    another `wait_ms`. `since_us` is the wall-clock time since which this process has seen the clock synchronised
-    without a jump.
+    - `steady_us` is a safe lower bound for the current time, or None until the clock has been synchronised long enough.
+    - `wait_ms` is how much longer the clock must stay synchronised.
+    - `since_us` is when this process first saw the clock synchronised after the latest jump.
     """
 
     reading: WallReading = WallReading(0, "unknown")
@@ -82,7 +82,7 @@ class SteadyTime:
         """Take a reading into account, and return the state of the clock."""
         now_us = reading.epoch_us
         if reading.quality != "ntp":
-            # Losing synchronisation resets the count, except at startup (`_first` is None), when NTP needs time.
+            # Losing synchronisation restarts the 24-hour wait, except at startup, when NTP needs time to synchronise.
             if self._first is not None:
                 self._first = self.observed = None
             return ClockState(reading)
@@ -100,10 +100,10 @@ class SteadyTime:
 
 
 def _resumed(before: Observed | None, now_us: int) -> Observed:
-    """Return the observation for the first synchronised reading after a restart, continuing `before` if plausible."""
+    """Return the first observation after a restart. Keep the progress saved in `before` unless the clock jumped."""
     if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
         return Observed(now_us)
-    # Rounding up to the hour keeps the number of gaps small, however often the board restarts.
+    # Round up to the hour, so that `gaps_us` stays small however often the board restarts.
     due_ms = -(-(before.steady_ms + STEADY_MS) // HOUR_MS) * HOUR_MS
     gap_us = before.gaps_us.get(due_ms, 0) + max(0, now_us - before.wall_us)
     return Observed(now_us, before.steady_ms, before.gaps_us | {due_ms: gap_us})

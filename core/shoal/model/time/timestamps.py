@@ -20,7 +20,7 @@ FORMS: Final = (
     "microseconds since 1970"
 )
 YEAR_US: Final = 365 * 86_400 * 1_000_000
-"""A year in microseconds. Any date before 2969 is a smaller number if mistakenly given in seconds or milliseconds."""
+"""One year in microseconds. A timestamp below this value was probably given in seconds or milliseconds."""
 
 _LEAST_SECONDS: Final = 10**8
 """March 1973 in seconds since 1970. A smaller number is not a likely date in any unit."""
@@ -126,7 +126,7 @@ def wrong_unit(number: int, pointer: str) -> InvalidRequest:
 
 
 def as_sent(time_us: int) -> int | str:
-    """Convert a parsed timestamp for a request, so that the node interprets it like the caller's original value."""
+    """Encode a parsed timestamp for a request. An `Exact` one becomes text, so that its unit is not doubted."""
     return timestamp(time_us) if isinstance(time_us, Exact) else time_us
 
 
