@@ -91,7 +91,7 @@ async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     for packages in (release, None):
         async with running(before, packages) as (node, writer):
             shown = await get_all(writer.session, node.url, expected_responses)
-            assert list(lost(shown_before, shown)) == []
+            assert list(lost(shown, shown_before)) == []  # today's code may show more fields than the release
             assert (await writer.call("GET", "streams/after"))["version"] == 2
             await writer.append("after", readings(700, 3), 200)
 

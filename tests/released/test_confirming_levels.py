@@ -85,7 +85,7 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
 
 @pytest.mark.soak
 async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older_release(
-    release: Path, tmp_path: Path
+    commit: str, release: Path, tmp_path: Path
 ) -> None:
     members = await asyncio.to_thread(make_members, tmp_path, 3, begin_with=3)
     *others, last = members
@@ -95,8 +95,11 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await replace_release(others, None, members)
             await last.lead()
             async with open_cluster(Target((others[0].url,), None, "main")) as nodes:
-                with pytest.raises(Unavailable, match="update every node"):
-                    await nodes.feature_level()
+                if commit == "d7668b9":  # the first release has no feature levels
+                    with pytest.raises(Unavailable, match="update every node"):
+                        await nodes.feature_level()
+                else:
+                    assert (await nodes.feature_level())["latest"] < LATEST_LEVEL
             await others[0].lead()
             writer = Writer(session, others[0].url)
             refused = await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL}, 503)

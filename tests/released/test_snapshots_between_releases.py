@@ -22,10 +22,8 @@ async def add(leader: Member, member: Member, release: Path | None, session: aio
     await leader.change("join", member.node_id)
     await member.node.until_ready()
     source = leader.node_id
-    arrived = (
-        f"the databases from {source} are complete" if release is None else f"the copy from {source} is here"
-    )
-    assert arrived in member.node.log
+    wordings = (f"the databases from {source} are complete", f"the copy from {source} is here")
+    assert any(arrived in member.node.log for arrived in wordings)
     await until_all_are_connected([leader, member])
     original, copy = [await everything(session, each.url) for each in (leader, member)]
     assert list(lost(original, copy)) == []

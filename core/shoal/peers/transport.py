@@ -105,6 +105,7 @@ class PeerTransport:
         self._sleep = sleep
         self._handshake_timeout_s = handshake_timeout_s
         self._links: set[Link] = set()
+        self._closed = False
         self._diallers: dict[str, Dialler] = {}
         self._known: dict[str, PeerSeen] = {}
         self._probed_ms: dict[str, int] = {}
@@ -269,6 +270,7 @@ class PeerTransport:
 
     async def close(self) -> None:
         """Close all connections and stop listening."""
+        self._closed = True
         self.dial({})
         tasks = {self._ticking, *self._probing}
         for task in tasks:
@@ -288,6 +290,8 @@ class PeerTransport:
 
     def link_opened(self, link: Link) -> None:
         self._links.add(link)
+        if self._closed:  # the handshake was still in progress when `close` ended the other links
+            asyncio.get_running_loop().call_soon(link.end)
 
     def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
         if peer.hello.node_id == self._identity.node_id:

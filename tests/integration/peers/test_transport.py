@@ -387,3 +387,12 @@ async def test_a_failed_accept_is_retried(
     assert two.seen == []
     two.retry()
     await until(lambda: two.seen and one.seen)
+
+
+async def test_a_connection_that_completes_after_closing_is_ended(cluster: PeerNetwork) -> None:
+    """Otherwise it keeps responding to pings, and the peer takes the reopened node for a copy."""
+    one, two = await cluster.pair()
+    await one.transport.close()
+    link = await one.transport._connect(two.address, "two")
+    await asyncio.wait_for(link.ended, 5)
+    assert not link.was_ready
