@@ -66,7 +66,7 @@ class BootstrapMachine(RuleBasedStateMachine):
     def send(self, name: str) -> None:
         self.fleet.send(name)
 
-    @rule(stuck=st.sets(names), fates=st.lists(numbers, max_size=12))
+    @rule(stuck=st.sets(names), deliveries=st.lists(numbers, max_size=12))
     def work(self, stuck: set[str], deliveries: list[int]) -> None:
         """Every node takes a step, some with a hung disk, and some messages in flight arrive in any order."""
         for name in NAMES:

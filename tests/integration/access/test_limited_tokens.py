@@ -185,7 +185,7 @@ async def test_a_token_for_several_patterns_reads_all_of_them_or_within_one(guar
         assert await guarded.seen("two", method, f"{path}?stream_pattern=pub-1*", sent) == {"pub-1", "pub-10"}
         refused = await guarded.call("two", method, f"{path}?stream_pattern=*", sent)
         assert refused.code == "forbidden"
-        assert "leave stream_pattern out" in refused.json["detail"]
+        assert "omit stream_pattern" in refused.json["detail"]
         assert await guarded.seen("nested", method, path, sent) == {"pub-1", "pub-10", "pub-2"}
     assert await guarded.streams("two", "/v1/streams") == ["log", "pub-1", "pub-10", "pub-2"]
     assert await guarded.streams("two", "/v1/streams?prefix=pub-1") == ["pub-1", "pub-10"]
@@ -262,5 +262,5 @@ async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -
                 assert seen == wanted
             async with aclosing(store.streams.tail(EventFilter(stream_pattern="a-*"))) as tail:  # type: ignore[type-var]
                 assert isinstance(await anext(tail), CaughtUp)
-            with pytest.raises(Forbidden, match="leave stream_pattern out"):
+            with pytest.raises(Forbidden, match="omit stream_pattern"):
                 await anext(store.streams.tail(EventFilter(stream_pattern="*"), 0))

@@ -166,5 +166,5 @@ class TestSince:
                 await back_up(node, tmp_path / "increment", whole)
             await node.store("main").streams.append("t", ANY_VERSION, events(4))
             await node.store("main").streams.append("t", ANY_VERSION, events(4))
-            with pytest.raises(InvalidRequest, match="the events of store main are not those that whole has"):
+            with pytest.raises(InvalidRequest, match="the events of store main do not match those in whole"):
                 await back_up(node, tmp_path / "increment", whole)

@@ -54,7 +54,7 @@ class Recorder:
 class Recorded(NamedTuple):
     """A node, and the calls that its store received."""
 
-    board: HttpNode
+    http: HttpNode
     node: Any
     store: Any
     seen: list[tuple[str, str | None]]
@@ -83,11 +83,11 @@ async def recorded_node(data_dir: Path) -> AsyncIterator[Recorded]:
     server = await asyncio.get_running_loop().create_server(connections, "127.0.0.1", 0)
     with closing(server):
         async with aiohttp.ClientSession() as session:
-            board = HttpNode("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
-            assert (await board.append("s", {"event_type": "t", "data": 1, "event_id": "e"})).status == 201
-            assert (await board.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
+            http = HttpNode("http://127.0.0.1:%d" % server.sockets[0].getsockname()[1], session)
+            assert (await http.append("s", {"event_type": "t", "data": 1, "event_id": "e"})).status == 201
+            assert (await http.call("PUT", "/v1/streams/s/snapshots/0", {"data": {}})).status == 204
             seen.clear()
-            yield Recorded(board, node, store, seen)
+            yield Recorded(http, node, store, seen)
         await connections.shutdown()
 
 

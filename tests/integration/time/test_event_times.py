@@ -70,4 +70,4 @@ async def test_health_and_doctor_report_that_clocks_disagree(tmp_path: Path) -> 
         clock.set_wall(START_US - 9 * DAY_US, "unknown")
         reported, (advice,) = await clock_health()
         assert reported == {"quality": "unknown", "disagreement": "clock-not-believed"}
-        assert "synchronised" in advice
+        assert "synchronise" in advice

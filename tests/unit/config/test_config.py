@@ -326,7 +326,7 @@ class TestErrors:
             ('data_dir = ""', "data_dir", "not empty"),
             ('data_dir = "a\\u0000b"', "data_dir", "control characters"),
             ('data_dir = "~/x"', "data_dir", "'~'"),
-            ("data_dir = 3", "data_dir", "text"),
+            ("data_dir = 3", "data_dir", "a string"),
             ('telemetry_handlers = ["loger"]', "telemetry_handlers", "logger"),
             ('node_id = "a b"', "node_id", "letters"),
             ("bootstrap_expect = 3", "bootstrap_expect", "cluster"),

@@ -151,7 +151,7 @@ def test_lines_are_read_as_strictly(line: bytes) -> None:
     for event_type in (("t", "-"), ("-",)):
         result = run("append", "s", *event_type, store=store, stdin=line)
         assert (result.exit_code, "line 1" in result.stderr) == (2, True)
-        assert "the key 'a' twice" in result.stderr
+        assert "the key 'a' occurs twice" in result.stderr
     assert store.appends == []
 
 

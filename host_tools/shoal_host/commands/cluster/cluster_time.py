@@ -63,7 +63,7 @@ def time(
     target: Target,
     as_json: bool,
 ) -> None:
-    """Show and set the time of the nodes, and correct the times of events.
+    """Show and set the time, and correct the times of events.
 
     Nodes whose clocks are synchronised (ntp) share their time with the other nodes. If no node has internet, --now
     sends the time of this machine to one node, which forwards it to the others. New events then get the right time.

@@ -97,5 +97,5 @@ def test_an_error_names_the_limit_only_if_the_limit_was_exceeded() -> None:
     """An empty name is invalid under any limit, and a client may not know the node's limits."""
     with pytest.raises(InvalidRequest, match=r"^stream_id must not be empty$"):
         check_stream_id("", LIMITS)
-    with pytest.raises(InvalidRequest, match=r"^stream_id has 513 bytes, 512 are allowed$"):
+    with pytest.raises(InvalidRequest, match=r"^stream_id has 513 bytes, but at most 512 are allowed$"):
         check_stream_id("x" * 513, LIMITS)

@@ -449,7 +449,7 @@ def test_a_snapshot_of_a_version_that_was_deleted_is_refused(store):
     with pytest.raises(StreamNotFound):
         store.do(SaveSnapshot("main", "new", 2, b"1"))
     store.append("new", NO_STREAM, event())
-    with pytest.raises(InvalidRequest, match="begins at 2"):
+    with pytest.raises(InvalidRequest, match="begins at version 2"):
         store.do(SaveSnapshot("main", "new", 1, b"1"))
     assert isinstance(store.do(SaveSnapshot("main", "new", 2, b"1")).change, SnapshotSaved)
 
