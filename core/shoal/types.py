@@ -419,8 +419,7 @@ class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, k
     - `streams`, `events`, `bytes`: the amounts affected.
     - `age_counts`: whether the age limit is in effect. This requires a clock that has been synchronised for 24 hours.
     - `notes`: why removal by age is delayed or blocked.
-    - `overrules`, `overruled_by`: the more lenient and the stricter policies that match some of the same streams. The
-      strictest policy wins.
+    - `overrules`, `overruled_by`: the more lenient and the stricter policies for some of the same streams.
     """
 
     streams: int
@@ -492,13 +491,11 @@ class SubscriptionStats(msgspec.Struct, frozen=True):
     """The progress of a subscription. An event is settled once it needs no further delivery.
 
     - `lag`: the number of matching events that are not settled.
-    - `uncounted`: how many events in `lag` have not yet been checked against the selector. Each request for statistics
-      checks more of them.
+    - `uncounted`: the events in `lag` that are not yet checked against the selector. Each request checks more of them.
     - `in_flight`: the number of events that are delivered and not settled.
     - `waiting`: the number of events that are waiting for their next delivery.
     - `delivered`, `redeliveries`: the totals since the node started.
-    - `holds_after`: the subscription protects the events after this position from removal. None if it protects no
-      events.
+    - `holds_after`: the subscription protects the events after this position from removal. None protects no event.
     """
 
     name: str
