@@ -77,6 +77,7 @@ async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     commit: str, release: Path, tmp_path: Path
 ) -> None:
     expected_responses = kept.read(commit, "board.json")["answers"]
+    expected_responses.pop("/v1/mp/devices", None)  # Backups leave out the keys of microcontrollers.
     chain: list[BackupFile] = []
     async with running(kept.unpack(commit, kept.BOARD, tmp_path / "board")) as (node, writer):
         shown = await back_up(node, writer, tmp_path / "0", chain, expected_responses)
