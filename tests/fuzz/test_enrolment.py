@@ -30,6 +30,9 @@ from shoal.security.certificates import (
     subject_of,
 )
 
+# A corrupted serial number may be negative, which cryptography reads with a warning.
+pytestmark = pytest.mark.filterwarnings("ignore:Parsed a serial number")
+
 AUTHORITY = make_ca("reef")
 KEY = make_key()
 REQUEST = make_request("board", KEY)
