@@ -166,11 +166,11 @@ async def test_a_read_that_times_out_while_queued_never_runs(tmp_path):
         gauge = Gauge()
         first = asyncio.ensure_future(reader.run(gauge))
         waiting = asyncio.ensure_future(reader.run(lambda _connection: ran.append(1)))
-        await asyncio.sleep(0.08)
+        with pytest.raises(Timeout):
+            await waiting
         gauge.resume.set()
-        for read in (first, waiting):
-            with pytest.raises(Timeout):
-                await read
+        with pytest.raises(Timeout):
+            await first
         await commit(node)
         assert ran == []
         assert await node.store("main").streams.list_streams() == []
