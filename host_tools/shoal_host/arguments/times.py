@@ -14,10 +14,7 @@ from shoal_host.arguments.amounts import duration_us
 from shoal_host.terminal.exits import one_line
 
 Edge = Literal["since", "until", "at"]
-"""The role of a time: the start of a range (`since`), the end of a range (`until`), or an event's time (`at`).
-
-A date without a time means the start of that day for `since`, and the end of that day for `until`.
-"""
+"""Whether a time starts a range (`since`), ends a range (`until`), or says when an event happened (`at`)."""
 
 _LOCAL: Final = re.compile(
     r"(?P<day>today|yesterday|[0-9]{4}-[0-9]{2}-[0-9]{2})?"
@@ -25,10 +22,7 @@ _LOCAL: Final = re.compile(
     re.ASCII,
 )
 _NUMBER: Final = re.compile(r"0|-?[1-9][0-9]{8,18}", re.ASCII)
-"""Matches a timestamp in microseconds: 0, or a number of at least nine digits.
-
-A shorter number is more likely a year, or a date without dashes.
-"""
+"""Matches a timestamp in microseconds: 0, or at least nine digits. Fewer digits suggest a year or a date."""
 _WITH_ZONE: Final = re.compile(r"(.*[0-9]:[0-9:.]*) ?(?:z|utc|gmt|([+-][0-9]{2}):?([0-9]{2}))", re.ASCII)
 _EXAMPLES: Final = (
     "write yesterday, 'yesterday 18:00', 18:00, 2h, '90m ago', 2026-12-12, '2026-12-12 18:00' (in this machine's time "
@@ -37,14 +31,11 @@ _EXAMPLES: Final = (
 
 
 class _Unclear(ValueError):
-    """Raised for a local time that occurred twice or never, because of a change such as daylight saving time."""
+    """Raised for a local time that is repeated or skipped when the clocks change, as for daylight saving time."""
 
 
 def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) -> int:
-    """Parse a time that a user typed into microseconds since 1970.
-
-    `zone` is the user's time zone, or None for this machine's zone. Raises ValueError with examples of valid input.
-    """
+    """Parse `text` into microseconds since 1970. `zone` defaults to this machine's time zone. Raises ValueError."""
     typed = " ".join(text.lower().split())
     if _NUMBER.fullmatch(typed):
         try:
@@ -72,8 +63,7 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
 def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone: tzinfo | None) -> int:
     """Convert a local date or time to microseconds since 1970.
 
-    A change of the clocks can give a local time two interpretations. The earlier one is then used for `since`, and the
-    later one for `until`, so that the range is as wide as possible.
+    If the input is ambiguous, `since` takes its earliest meaning and `until` its latest, which gives the widest range.
     """
     if day == "yesterday":
         on = today - timedelta(days=1)
@@ -90,10 +80,7 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
 
 
 def _placed(local: datetime, zone: tzinfo | None) -> datetime:
-    """Convert a local time to UTC.
-
-    Within one zone, Python treats both occurrences of a repeated local time as equal. In UTC they differ.
-    """
+    """Convert a local time to UTC, where the two occurrences of a repeated local time compare as different."""
     return (local if zone is None else local.replace(tzinfo=zone)).astimezone(UTC)
 
 
@@ -109,7 +96,7 @@ class When(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if self._edge != "at" and _NUMBER.fullmatch(value):
-            # A small number is either a time in 1970 or in the wrong unit. The node decides which.
+            # Pass the number on unchecked. The node decides whether a small number is in the wrong unit.
             return int(value)
         try:
             return read_time(value, self._edge, datetime.now(UTC))

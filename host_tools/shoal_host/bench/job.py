@@ -1,7 +1,6 @@
 """Runs one function as a benchmark job: `python -m shoal_host.bench.job MODULE FUNCTION ARGUMENTS`.
 
-ARGUMENTS is a JSON array, and the result goes to stdout as one line of JSON. Each phase of a benchmark runs in a new
-process, so that no measurement inherits the heap, threads or caches of an earlier measurement.
+ARGUMENTS is a JSON array. Each job has its own process, so that it inherits no heap, threads or caches.
 """
 
 from __future__ import annotations

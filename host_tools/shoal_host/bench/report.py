@@ -1,4 +1,4 @@
-"""The report: a table for people, one JSON document for programs."""
+"""Formats the benchmark's report as a text table or as a JSON document."""
 
 from __future__ import annotations
 
@@ -52,10 +52,7 @@ def as_text(rows: Sequence[Row], found: dict[str, Any]) -> str:
 
 
 def _busy(percent: float) -> str:
-    """Return a warning if other processes kept the CPU busy, or "" otherwise.
-
-    On a busy machine, threads wait for a CPU rather than for the disk, which distorts the results.
-    """
+    """Return a warning if other processes used enough CPU to distort the results, or "" otherwise."""
     if percent < _BUSY_PERCENT:
         return ""
     return f"The machine was {percent:.0f} % busy with other processes: rates are low, ratios unreliable.\n"

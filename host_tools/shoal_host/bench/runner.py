@@ -52,10 +52,7 @@ def _chosen(only: Sequence[str]) -> list[Scenario]:
 
 
 async def _measure_all(bench: Bench, scenarios: list[Scenario]) -> list[Row]:
-    """Run the scenarios and return their rows.
-
-    On cancellation, the child processes are stopped before their files are removed.
-    """
+    """Run the scenarios and return their rows. If cancelled, stop child processes before removing their files."""
     rows: list[Row] = []
     for number, scenario in enumerate(scenarios, start=1):
         print_line(f"[{number}/{len(scenarios)}] {scenario.name}: {scenario.about}")

@@ -1,4 +1,1 @@
-"""Writes firmware images to SD cards, and provisions each card with the settings and keys for its board.
-
-This package implements `shoal flash` and `shoal provision`. Images are built in `shoal_host.image`.
-"""
+"""Implements `shoal flash` and `shoal provision`, which write images, settings and keys to SD cards."""

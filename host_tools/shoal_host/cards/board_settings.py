@@ -163,7 +163,9 @@ def _wifi(wifi: WifiTable) -> Wifi:
 def _static(file: SettingsFile, board: BoardTable) -> StaticAddress | None:
     if board.address is None:
         if board.interface or ((file.gateway or file.dns) and not any(each.address for each in file.board)):
-            raise ConfigError("address", "gateway, dns and interface need a static address below [[board]]")
+            raise ConfigError(
+                "address", "`gateway`, `dns` and `interface` need a static `address` below [[board]]"
+            )
         return None
     with as_config_error("address"):
         address = IPv4Interface(board.address)

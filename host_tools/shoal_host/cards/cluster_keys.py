@@ -21,7 +21,7 @@ from shoal_host.cards.sudo import give_to_caller
 
 
 class MadeCard(msgspec.Struct, frozen=True):
-    """How a card was provisioned. The inventory keeps this record, because a booted card no longer shows it."""
+    """How a card was provisioned. The inventory records this because it cannot be read from a card after booting."""
 
     https: bool
     join_token_sha256: str
@@ -67,10 +67,7 @@ class ClusterKeys:
             return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
 
     def remember(self, change: Inventory, *, forget_others: bool) -> None:
-        """Set the inventory's founders to `change.founders`, and add `change.cards`.
-
-        If `forget_others` is true, all other cards are removed from the inventory.
-        """
+        """Store the founders and cards of `change` in the inventory. With `forget_others`, drop all other cards."""
         with locked(self.directory):
             cards = ({} if forget_others else self.inventory().cards) | change.cards
             write_durably(self._inventory_file, msgspec.json.encode(Inventory(change.founders, cards)))

@@ -44,10 +44,7 @@ def has_booted(layout: Layout, card: Card) -> bool:
 
 
 def partition_tables(layout: Layout, card: Card, name: Path) -> Pieces:
-    """Read the MBR and the table of each logical partition.
-
-    Raises Failure if the tables do not match `layout`, and OSError if they cannot be read.
-    """
+    """Read the MBR and the logical partitions' tables. Raises OSError, or Failure if they differ from `layout`."""
     tables: Pieces = {}
     damaged = Failure(
         f"the partition table of {name} is missing or damaged: build or flash it again", DAMAGED

@@ -1,4 +1,4 @@
-"""Issues HTTPS certificates. They use ECDSA P-256, because browsers refuse Ed25519, which peer certificates use."""
+"""Issues HTTPS certificates. Unlike peer certificates they use ECDSA P-256, because browsers refuse Ed25519."""
 
 from __future__ import annotations
 

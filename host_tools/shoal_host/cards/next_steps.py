@@ -31,7 +31,7 @@ def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
             note(f"{name} waits to be added. With the URL of a member, run: shoal cluster add {name}")
         else:
             note(
-                f"{name} begins the new cluster {keys.cluster_id} "
+                f"{name} starts the new cluster {keys.cluster_id} "
                 + ("alone." if expected == 1 else f"once {expected} boards are running.")
             )
     note(one_line(f"Keep {keys.directory} secret, and back it up. To use the board once it runs:"))

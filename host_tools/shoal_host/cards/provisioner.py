@@ -34,9 +34,10 @@ class BoardRecords(NamedTuple):
     ca_file: Path | None
 
     def pieces(self) -> Pieces:
-        """Return the encoded credentials and provisioning records, keyed by their offsets on the card.
+        """Return the encoded records, keyed by their offsets on the card, in the order in which to write them.
 
-        The credentials come first, because a card that has a provisioning record is assumed to have its keys too.
+        The credentials come first, so that an interrupted write cannot leave a card that looks provisioned but has no
+        keys.
         """
         blocks = card_layout().blocks
         records = ((blocks["credentials"], self.credentials), (blocks["provisioning"], self.provisioning))
@@ -55,11 +56,7 @@ class Provisioner:
         self._starts_over = False
 
     def select(self, node_ids: Sequence[str], count: int) -> list[BoardTable]:
-        """Return the settings of the `count` boards to provision.
-
-        The boards' names come from `node_ids` or, if that is empty, from the provisioning file. If the file lists no
-        boards either, names are generated from the cluster id.
-        """
+        """Return the settings of `count` boards: those in `node_ids`, else those in the file, else generated ones."""
         listed = {board.node_id: board for board in self._file.board}
         names = list(node_ids or listed) or [
             f"{self.keys.cluster_id}-{number + 1}" for number in range(count)
@@ -79,7 +76,8 @@ class Provisioner:
     def new_cards(self, boards: Sequence[BoardTable]) -> list[BoardRecords]:
         """Return the records for blank cards.
 
-        A new cluster is bootstrapped only if `boards` includes every board in the inventory of earlier cards.
+        If `boards` replaces every card made so far, the cards start a new cluster. Otherwise they belong to the old
+        one.
         """
         if {board.node_id for board in boards} >= {*self._founders, *self._made}:
             everybody = self._file.board or boards
@@ -132,10 +130,7 @@ class Provisioner:
         self._starts_over = False
 
     def _checked(self, board: BoardTable, bootstrap_expect: object) -> BoardRecords:
-        """Validate a board's settings, and return records that contain only the key files that the user supplied.
-
-        No key or file is created, so invalid settings leave nothing behind.
-        """
+        """Validate a board's settings without creating anything. The result has only the keys that the user gave."""
         if board.https_dir and not self._file.https:
             raise ConfigError("https_dir", "remove either this line or https = false")
         system = system_settings(self._file, board, self._base)
@@ -148,7 +143,7 @@ class Provisioner:
         }
         if board.join_token_file and not (given.get("seeds") and self._file.cluster):
             raise ConfigError(
-                "join_token_file", "also set cluster, and seeds to the address of `shoal ca serve`"
+                "join_token_file", "also set `cluster`, and set `seeds` to the address of `shoal ca serve`"
             )
         if not self._has_secret(board):
             shoald["discovery.methods"] = ["static"]
@@ -160,7 +155,7 @@ class Provisioner:
         address = join_address(
             (*_hosts(board), board.node_id)[0], int(str(settings["listen"]).rpartition(":")[2])
         )
-        # Advertise an address that is in the HTTPS certificate. The default, the DHCP address, is not in it.
+        # By default a node advertises its DHCP address, which the HTTPS certificate does not cover.
         if self._file.https:
             shoald.setdefault("advertise", address)
         with as_config_error(board.node_id):  # validate the record by decoding it as the board will
@@ -178,7 +173,7 @@ class Provisioner:
     def _has_secret(self, board: BoardTable) -> bool:
         """Return whether the board's card should contain the secret that signs discovery announcements.
 
-        No secret is generated for a cluster whose keys were created elsewhere, because it would be the wrong secret.
+        If the cluster was set up elsewhere, it already has a secret, and one generated here would not match.
         """
         return self.keys.secret_file.exists() or not (
             board.join_token_file or (board.tls_dir and self._file.seeds)
@@ -192,8 +187,8 @@ class Provisioner:
                 files |= self.keys.identity(board.node_id)
             if self._has_secret(board):
                 files["discovery-secret"] = self.keys.discovery_secret()
-            # Only founders get the admin token. A board that joins later receives its tokens from the cluster, which
-            # may have revoked the admin token in the meantime.
+            # Only the boards that bootstrap the cluster get the admin token. Later boards get their tokens from the
+            # cluster, which may have revoked the admin token by then.
             tokens = (self.keys.admin_token(),) if records.provisioning.shoald["bootstrap_expect"] else ()
             records = records._replace(credentials=Credentials(files, tokens))
             records.pieces()

@@ -43,10 +43,7 @@ class OpenTarget:
 
 
 def examine(path: Path, root: Path = Path("/")) -> Disk | None:
-    """Return the disk at `path`, or None if `path` is an image file.
-
-    Raises Failure if `path` must not be written. May also raise OSError.
-    """
+    """Return the disk at `path`, or None for an image file. Raises OSError, or Failure if writing is unsafe."""
     if path.is_block_device():
         disk = find_disk(root, path.stat().st_rdev)
         if disk.refusal is not None:

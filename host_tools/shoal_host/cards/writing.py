@@ -82,9 +82,9 @@ def write_verified(target: Target, pieces: Pieces, advance: Callable[[int], None
 
 
 def _check_capacity(target: Target, size: int, nonce: bytes) -> None:
-    """Detect a counterfeit card by writing probe sectors across its reported size and reading them back.
+    """Detect a counterfeit card, which stores less than it reports.
 
-    Such a card either drops writes beyond its real size, or wraps them around so that one probe overwrites another.
+    Such a card drops or wraps around writes beyond its real size, so probe sectors spread over it do not all read back.
     """
     stride = 1 << (size // _EVEN_PROBES).bit_length()
     powers = (1 << bit for bit in range(MIB.bit_length(), (size - 1).bit_length()))

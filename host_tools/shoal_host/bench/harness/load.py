@@ -1,7 +1,4 @@
-"""A lightweight HTTP load generator that keeps one request in flight on each of its keep-alive connections.
-
-The generator runs in its own process, so that it does not share the GIL with the server under test.
-"""
+"""An HTTP load generator. It runs in its own process, so that it does not share the GIL with the server."""
 
 from __future__ import annotations
 
@@ -28,7 +25,7 @@ Append = Callable[[], Awaitable[object]]
 
 
 class Load(msgspec.Struct, frozen=True):
-    """The load generator's results. `client_cpu` is its CPU use, where 1.0 means that it was the bottleneck."""
+    """The load generator's results. A `client_cpu` of 1.0 (a whole core) means the generator was the bottleneck."""
 
     requests: int
     rate: float
@@ -157,8 +154,7 @@ async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]])
 async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
     """Job: append `events` events in batches of 1,000 over 4 connections, and return the elapsed seconds.
 
-    The first `long_events` events go to `long_stream`, and the rest go to 100 other streams. A total of `rare` events,
-    evenly spaced, have the type `RARE_TYPE`.
+    `long_stream` gets the first `long_events` events. Evenly spread among all events are `rare` events of `RARE_TYPE`.
     """
     blocks = iter(range(0, events, 1_000))
     every = events // rare

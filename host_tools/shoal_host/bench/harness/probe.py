@@ -59,10 +59,7 @@ def mean_disk(before: Disk, after: Disk) -> Disk:
 
 
 class Device:
-    """The block device on which a directory is stored.
-
-    `written` returns None if the kernel has no counters for the device.
-    """
+    """The block device on which a directory is stored."""
 
     def __init__(self, directory: Path) -> None:
         number = directory.stat().st_dev
@@ -70,17 +67,16 @@ class Device:
         self.name = self._stat.parent.resolve().name if self._stat.exists() else None
 
     def written(self) -> int | None:
-        """Return the bytes written to the device since boot. The kernel counts 512-byte sectors (block/stat.rst)."""
+        """Return the bytes written since boot, or None if unknown. Linux counts 512-byte sectors (block/stat.rst)."""
         if self.name is None:
             return None
         return int(self._stat.read_text(encoding="ascii").split()[6]) * 512
 
     @contextmanager
     def counting(self, quiet_s: float) -> Iterator[Counted]:
-        """Count the bytes that are written to the device during the `with` block.
+        """Count the bytes written to the device during the `with` block, excluding background writes.
 
-        The device is first observed for `quiet_s`, to estimate the rate of background writes, which are then
-        subtracted.
+        The rate of background writes is estimated first, by watching the device for `quiet_s` seconds.
         """
         counted = Counted()
         os.sync()
@@ -96,10 +92,7 @@ class Device:
 
 
 class Counted:
-    """The bytes written to a device, minus the estimated background writes.
-
-    Both attributes are None if the kernel has no counters for the device.
-    """
+    """The bytes written to a device, minus background writes. Both attributes are None if Linux has no counters."""
 
     written: float | None = None
     others_per_s: float | None = None

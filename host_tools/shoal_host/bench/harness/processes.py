@@ -1,7 +1,4 @@
-"""Starts and stops the benchmark's child processes.
-
-A job is a process that calls one function and returns its result. A server runs for the duration of a `with` block.
-"""
+"""Starts and stops child processes: servers, and jobs. A job calls one function and returns its result."""
 
 from __future__ import annotations
 
@@ -58,10 +55,7 @@ def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
 
 
 async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> T:
-    """Run `function(*arguments)` in a new process, and return the result decoded as `kind`. Raises JobFailed.
-
-    The function must be defined at module level, and its arguments and result must be JSON-serialisable.
-    """
+    """Run a module-level function in a new process, and decode its JSON result as `kind`. Raises JobFailed."""
     text = msgspec.json.encode(arguments).decode()
     module, name = function.__module__, function.__name__
     process = await spawn(sys.executable, "-m", "shoal_host.bench.job", module, name, text, stdout=PIPE)
@@ -80,10 +74,7 @@ def shoald(data_dir: Path, port: int) -> AbstractAsyncContextManager[int]:
 
 @asynccontextmanager
 async def program(command: list[str], port: int, log: Path) -> AsyncIterator[int]:
-    """Run a server for the duration of the block, and yield its process id once it listens on `port`.
-
-    Raises JobFailed if the server exits or does not listen in time.
-    """
+    """Start a server, yield its process id once it listens on `port`, and stop it afterwards. Raises JobFailed."""
     with log.open("wb") as stderr:
         process = await spawn(*command, stderr=stderr.fileno())
     async with _stopping(process):

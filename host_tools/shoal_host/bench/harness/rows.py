@@ -51,10 +51,7 @@ class Ratio(msgspec.Struct, frozen=True):
 
 
 class Row(msgspec.Struct, frozen=True):
-    """One row of the benchmark's report.
-
-    A row without `targets` is shown only for comparison. If `problem` is set, it says why nothing was measured.
-    """
+    """One row of the benchmark's report. If `problem` is set, it says why nothing was measured."""
 
     name: str
     what: str

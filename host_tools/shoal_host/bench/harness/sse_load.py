@@ -1,7 +1,4 @@
-"""Lightweight clients that measure live delivery: a fixed-rate producer, and a reader that counts and acks.
-
-Each client runs in its own process, so that it does not share the GIL with the server under test.
-"""
+"""A producer and a reader that measure how fast events are pushed over HTTP. Each runs in its own process."""
 
 from __future__ import annotations
 
@@ -70,10 +67,7 @@ class Wire:
 
 
 async def subscribe(port: int, name: str, pattern: str) -> None:
-    """Create a subscription to the streams that match `pattern`.
-
-    The subscription allows thousands of events in flight, so that delivery does not wait for acks.
-    """
+    """Subscribe to `pattern`, allowing thousands of unacked events so that the server need not wait for acks."""
     wire = await Wire.open(port)
     wanted = {"type": "event_pattern", "selector": pattern, "start_from": "end", "max_in_flight": _IN_FLIGHT}
     await wire.send(request("PUT", f"/v1/subscriptions/{name}", _encode(wanted)))
@@ -130,10 +124,7 @@ async def _append(port: int, stream_id: str, seconds: float, rate: float, batch:
 
 @on_best_loop
 async def read(port: int, subscription: str, seconds: float, ack_every: int) -> Arrived:
-    """Job: count the events that the server pushes, for `seconds` after the first event arrives.
-
-    The events are acked by position, on a second connection.
-    """
+    """Job: count and ack the events that the server pushes, for `seconds` after the first event arrives."""
     wire = await Wire.open(port)
     path = f"/v1/subscriptions/{subscription}"
     _, pushed = await asyncio.get_running_loop().create_connection(Pushed, "127.0.0.1", port)
@@ -156,10 +147,7 @@ async def read(port: int, subscription: str, seconds: float, ack_every: int) -> 
 
 
 class Pushed(asyncio.Protocol):
-    """Counts the server-sent events in a response, with minimal parsing.
-
-    `position` is the position of the last event that has arrived completely.
-    """
+    """Counts the server-sent events in a response. `position` is the position of the last complete event."""
 
     def __init__(self) -> None:
         self.events = 0
@@ -183,10 +171,7 @@ class Pushed(asyncio.Protocol):
         self._transport.close()
 
     async def reached(self, events: int, seconds: float) -> bool:
-        """Wait up to `seconds` until a total of `events` events have arrived, and return whether they did.
-
-        If the connection is lost, raises the error that closed it.
-        """
+        """Return whether the total received reaches `events` within `seconds`. Raises if the connection is lost."""
         if self._lost is not None:
             raise self._lost
         if self.events >= events:

@@ -1,4 +1,1 @@
-"""The scenarios of the benchmark, one subject in each module.
-
-`shoal_host.bench.catalogue` lists them by name.
-"""
+"""The benchmark's scenarios, one subject per module. `shoal_host.bench.catalogue` lists them by name."""

@@ -92,10 +92,7 @@ def _subscriptions(mode: Mode) -> int:
 
 
 async def _ack(node: Node, mode: Mode, seconds: float) -> tuple[list[float], float]:
-    """Ack events in the given mode, and return the latency of each call and the bytes added to the journal.
-
-    Lazy acks are flushed before the bytes are counted.
-    """
+    """Ack events in `mode`. Return each call's latency, and the journal's growth once all acks are persisted."""
     store = node.store("main")
     names = [f"acks-{mode}-{number}" for number in range(_subscriptions(mode))]
     for name in names:
@@ -134,6 +131,6 @@ async def _leases(store: LocalStore, name: str) -> list[str]:
 
 
 async def _flush_acks(store: LocalStore, name: str) -> None:
-    """Persist a subscription's buffered (lazy) acks, by switching it to durable acks and sending one more ack."""
+    """Persist a subscription's lazy (buffered) acks by sending one durable ack, which flushes the buffer."""
     await store.subscriptions.update(name, ack_durability="durable")
     await store.subscriptions.ack_through(name, 0)

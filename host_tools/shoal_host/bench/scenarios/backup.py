@@ -70,10 +70,7 @@ def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Compare a backup with a file copy, and measure how backups affect the latency of appends.
-
-    Appends are measured during a fast download, during a slow download, and without a download.
-    """
+    """Compare a backup with a file copy, and measure append latency with a fast, a slow and no backup running."""
     large, directory = await bench.large(), bench.fresh("backup")
     port, sizes = free_port(), bench.sizes
     saved: list[Saved] = []
@@ -127,10 +124,7 @@ def _latency_row(name: str, took_s: list[float], alone_s: list[float]) -> Row:
 
 
 async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
-    """Return the p99 latency of appends.
-
-    `name` is "fast" or "slow" for the speed of a concurrent backup download, or "alone" for no download.
-    """
+    """Return the p99 latency of appends. `name` selects the concurrent backup: "fast", "slow" or "alone" (none)."""
     appending = call(load.Load, load.run_load, [port], _CONNECTIONS, seconds, stream)
     if name == "alone":
         return (await appending).p99_s

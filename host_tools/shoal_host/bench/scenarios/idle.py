@@ -29,7 +29,7 @@ _WAIT_MS: Final = 600_000
 _MB: Final = 1_000_000
 _WARM_UP_S: Final = 0.3
 _PAUSE_S: Final = 0.3
-"""How long to append without measuring, while the new subscriptions are still being written to the database."""
+"""An unmeasured period of appends, which gives the new subscriptions time to be written to the database."""
 
 
 class Idle(msgspec.Struct, frozen=True):
@@ -99,11 +99,10 @@ def selections() -> list[tuple[SubscriptionType, Any]]:
 
 
 async def idle_phases(directory: str, pairs: int) -> Idle:
-    """Job: append to two stores, one with idle subscriptions and one without.
+    """Job: append alternately to two stores, one with idle subscriptions and one without.
 
-    The job alternates quickly between the stores, so that both run under equal conditions. The stores share a process,
-    so garbage collection caused by the subscriptions slows both. That cost is measured separately, by comparing the
-    time spent in the collector before and after the subscriptions are created.
+    The stores share a process, so comparing them hides the garbage collection that the subscriptions cause. Time in the
+    collector is therefore measured separately, before and after subscribing.
     """
     import shoal
 
@@ -158,10 +157,7 @@ async def _begin_measured(store: LocalStore) -> tuple[int, list[asyncio.Task[Any
 
 
 async def _slice_rate(store: LocalStore, prefix: str) -> float:
-    """Return the events per second while each writer makes `_ROUNDS` appends.
-
-    A slice has a fixed number of appends, because a short fixed duration could end before any append completes.
-    """
+    """Return the events per second while each writer makes `_ROUNDS` appends."""
 
     async def write(stream_id: str) -> None:
         for number in range(_ROUNDS):

@@ -1,9 +1,7 @@
 """Runs shoal's append workloads on other pip-installable stores: `eventsourcing` on SQLite, and `umadb`.
 
-Both stores have blocking APIs, so each writer runs in its own thread. As in shoal's benchmark, every append is durable
-and checks the stream's expected version. `eventsourcing` uses a pool of one connection. That setting is the fastest,
-since more connections would only wait for SQLite's lock. UmaDB's server comes in the same wheel as its client, and runs
-in its own process.
+As in shoal, every append is durable and checks the expected version. Both APIs block, so each writer has a thread.
+`eventsourcing` gets a single connection, which is fastest because more would only wait for SQLite's lock.
 """
 
 from __future__ import annotations

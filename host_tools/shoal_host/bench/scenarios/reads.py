@@ -1,4 +1,4 @@
-"""Measures reads and appends on a large store, whose cost must not grow with the store's size."""
+"""Checks that reads and appends do not become slower as a store grows."""
 
 from __future__ import annotations
 
@@ -91,14 +91,11 @@ async def _read_whole(store: LocalStore, events: int, *, touch: bool) -> None:
         page = await store.streams.read(STREAM, start, _PAGE)
         seen += len([event.data for event in page]) if touch else len(page)
     if seen != events:
-        raise RuntimeError(f"{seen} events read of {events}")
+        raise RuntimeError(f"{seen} events read out of {events}")
 
 
 def _raw_rate(directory: Path, events: int, seconds: float) -> float:
-    """Return the baseline rate: the rows per second that this thread reads directly from SQLite, as tuples.
-
-    The query reads the same rows through the same index as the store does.
-    """
+    """Return the baseline rate: rows per second read directly from SQLite, using the same index as the store."""
     from shoal.storage.tables.database import open_connection
 
     (path,) = (path for path in directory.glob("db/*/*.db") if path.name != "catalog.db")
@@ -108,7 +105,7 @@ def _raw_rate(directory: Path, events: int, seconds: float) -> float:
     while time.perf_counter() - began < seconds:
         seen = sum(len(connection.execute(sql, (at, _PAGE)).fetchall()) for at in range(0, events, _PAGE))
         if seen != events:
-            raise RuntimeError(f"{seen} rows read of {events}")
+            raise RuntimeError(f"{seen} rows read out of {events}")
         rounds += 1
     took_s = time.perf_counter() - began
     connection.close()
@@ -174,7 +171,7 @@ async def type_phases(small: str, large: str, rare: int) -> ByType:
                 events = await store.streams.read_by_event_types([RARE_TYPE], rare)
                 took_s = time.perf_counter() - began
                 if len(events) != rare:
-                    raise RuntimeError(f"{len(events)} events read of {rare}")
+                    raise RuntimeError(f"{len(events)} events read out of {rare}")
                 if turn:
                     times.append(took_s)
     return result

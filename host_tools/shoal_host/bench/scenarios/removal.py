@@ -21,10 +21,7 @@ if TYPE_CHECKING:
 
 _STORE: Final = "main"
 _PAUSE_S: Final = 0.005
-"""The pause between appends.
-
-Without a pause, the many fast appends between two removal steps would hide the few appends that a step delays.
-"""
+"""The pause between appends. Without it, fast appends would so outnumber delayed ones that p99 would miss them."""
 _POLL_S: Final = 1.0
 _TIMEOUT_S: Final = 1_800
 

@@ -170,10 +170,7 @@ def _row(name: str, what: str, rates: list[float], found: CatchUp, must: float |
 
 
 async def fill_kinds(directory: str, events: int) -> None:
-    """Job: fill the store for the catch-up benchmark, appending blocks of events to `_KINDS` streams in turn.
-
-    Every second event has the type `COMMON_TYPE`. The remaining events cycle through `_KINDS` other types.
-    """
+    """Job: fill `_KINDS` streams. Every second event has `COMMON_TYPE`; the rest cycle through `_KINDS` types."""
     import shoal
 
     size = min(_BLOCK, events // _KINDS)
@@ -200,10 +197,7 @@ def _selections(events: int) -> list[Selection]:
 
 
 async def catch_up_phases(directory: str, events: int) -> CatchUp:
-    """Job: measure plain reads and three subscription workloads in turn.
-
-    The workloads are one subscription to all events, one subscription to a single type, and fifty subscriptions.
-    """
+    """Job: measure plain reads, a subscription to all events, a subscription to one type, and fifty subscriptions."""
     import shoal
 
     result = CatchUp([], [], [], [])
@@ -224,7 +218,7 @@ async def _pages_rate(store: LocalStore, events: int) -> float:
     while page := await store.streams.read_all(seen, _PAGE):
         seen += len(page)
     if seen != events:
-        raise RuntimeError(f"{seen} events read of {events}")
+        raise RuntimeError(f"{seen} events read out of {events}")
     return seen / (time.perf_counter() - began)
 
 
@@ -248,5 +242,5 @@ async def _consume(store: LocalStore, selection: Selection, name: str) -> None:
     stats = await store.subscriptions.stats(name)
     if stats.in_flight or stats.delivered != seen or stats.redeliveries:
         raise RuntimeError(
-            f"{name}: {stats.in_flight} events not settled, {stats.delivered} delivered of {seen}"
+            f"{name}: {stats.in_flight} events not acked, {stats.delivered} delivered of {seen}"
         )

@@ -99,10 +99,7 @@ async def _sqlite_per_event(directory: Path, events: int, batch: int) -> float:
 
 
 def sqlite_counting(directory: str, events: int, batch: int) -> int:
-    """Job: insert the benchmark's events into a plain SQLite table, and return the bytes written.
-
-    Each batch is one durable commit.
-    """
+    """Job: insert events into a plain SQLite table with a durable commit per batch, and return the bytes written."""
     import apsw
 
     before = _written()

@@ -1,7 +1,4 @@
-"""Measures appends to an embedded store with one writer, with many writers, and in batches.
-
-Batched appends are compared with raw SQLite inserts.
-"""
+"""Measures appends to an embedded store with one writer, with many writers, and in batches."""
 
 from __future__ import annotations
 
@@ -141,10 +138,7 @@ async def batch_1000(bench: Bench) -> list[Row]:
 
 
 async def _batched(bench: Bench, batch: int, must: float) -> Row:
-    """Compare batched appends with raw SQLite inserts.
-
-    The ratio uses `Phase.sustained`, so that the time for SQLite's commits is included on both sides.
-    """
+    """Compare batched appends with raw SQLite inserts. Both rates include the time for SQLite's commits."""
     found: list[Phase] = []
     raw: list[float] = []
     seconds, probe_s = bench.sizes.phase_s, bench.sizes.probe_s
@@ -191,8 +185,7 @@ def _disk_rate(found: list[Phase]) -> float:
 def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
     """Job: measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
 
-    Building the rows is not timed, so the result is an upper bound for the store's rate. The WAL is checkpointed at the
-    same size as in the store, and once more at the end.
+    Building the rows is not timed, so the store cannot exceed this rate. WAL checkpoints are timed, as in the store.
     """
     from shoal.storage.tables.database import open_connection
     from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate

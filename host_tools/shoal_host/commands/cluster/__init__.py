@@ -1,4 +1,1 @@
-"""The commands that inspect and change a cluster, and set its time and its alarms.
-
-Their logic is in `shoal_host.admin`.
-"""
+"""Commands that inspect and change a cluster, its time and its alarms. The logic is in `shoal_host.admin`."""

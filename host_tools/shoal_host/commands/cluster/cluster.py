@@ -137,7 +137,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
             if role == "learner"
             else "it votes when it has caught up"
         )
-        _done(view, f"{board} is added; {votes}", as_json=as_json)
+        _done(view, f"{board} was added; {votes}", as_json=as_json)
         return
     from shoal_host.admin.adopt import adopt as copy_events
 
@@ -145,7 +145,9 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     note(
         f"{adopted.events} events of {adopted.streams} streams are in the cluster, digest {adopted.digest[:16]}"
     )
-    note(f"{adopt} is now {adopted.moved_to}; waiting for you to start {board} with an empty data directory")
+    note(
+        f"{adopt} was moved to {adopted.moved_to}; waiting for you to start {board} with an empty data directory"
+    )
     view = with_cluster(target, lambda client: _add_when_discovered(client, board, body))
     _done(view | {"adopted": adopted.fields()}, f"{board} is added", as_json=as_json)
 

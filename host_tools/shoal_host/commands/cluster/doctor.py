@@ -159,14 +159,11 @@ def _disk(health: dict[str, Any]) -> Row:
 
 
 def event_times(health: dict[str, Any]) -> Iterator[Row]:
-    """Warn if a node reports that its event timestamps disagree with its clock.
-
-    Nodes on shoal's first release never report such a disagreement.
-    """
+    """Warn if a node reports that its event timestamps disagree with its clock."""
     match health.get("clock"):
         case {"disagreement": "order-ahead"}:
             seen = "a clock was once ahead, so new events get timestamps in the future, which keeps them in order"
-            todo = "use clock_time, which says when an event happened; shoal cluster time can correct it"
+            todo = "use `clock_time`, which says when an event happened; `shoal cluster time` can correct it"
             yield ("events", "warning", seen, todo)
         case {"disagreement": "clock-not-believed"}:
             seen = "the node does not trust its clock, so new events get a time that is different from the clock's"
@@ -175,10 +172,7 @@ def event_times(health: dict[str, Any]) -> Iterator[Row]:
 
 
 async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Row]:
-    """Compare the time that the node gives to new events with this machine's clock.
-
-    Nodes on shoal's first release do not report that time, so the HTTP Date header (`date`) is the fallback.
-    """
+    """Compare the node's time for new events with this machine's clock. The HTTP `date` is the fallback."""
     apart_ms = 0
     try:
         view = await client.time(url)

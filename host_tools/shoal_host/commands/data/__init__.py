@@ -1,4 +1,1 @@
-"""The commands that back up, restore, verify and inspect the data of a node.
-
-All but `backup` work on a data directory of this machine.
-"""
+"""Commands that back up, restore, verify and inspect a node's data. All but `backup` work on a local directory."""

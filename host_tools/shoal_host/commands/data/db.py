@@ -183,10 +183,7 @@ def _allow(action: int, *_: str | None) -> int:
 
 
 def _check_signals() -> None:
-    """Do nothing, but give Python a chance to handle Ctrl-C during a long query.
-
-    Python handles signals only while it runs Python code, so SQLite calls this function periodically.
-    """
+    """Do nothing. SQLite calls this during long queries, because Python handles Ctrl-C only while Python code runs."""
 
 
 def _explained(error: sqlite3.DatabaseError, path: Path) -> Exception:

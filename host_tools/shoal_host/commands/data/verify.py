@@ -43,7 +43,7 @@ def verify(*, data_dir: Path, as_json: bool) -> None:
     else:
         for problem in found.problems:
             click.echo(one_line(f"{problem.where}: {problem.what}"))
-        verdict = "all is as it was stored" if found.ok else f"{len(found.problems)} problems"
+        verdict = "the data is intact" if found.ok else f"{len(found.problems)} problems"
         click.echo(
             f"{verdict}: {found.stores} stores, {found.streams} streams, {found.events} events, "
             f"{found.snapshots} snapshots, {found.subscriptions} subscriptions; "

@@ -1,4 +1,1 @@
-"""The commands for a developer's machine.
-
-They run local nodes, fault tests and the benchmark, and print shell completion.
-"""
+"""Commands for a developer's machine: local nodes, fault tests, the benchmark and shell completion."""

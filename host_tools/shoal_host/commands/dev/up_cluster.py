@@ -122,10 +122,7 @@ async def _start(cluster: LocalCluster) -> str:
 def _start_tasks(
     cluster: LocalCluster, first: LocalNode, leader: str, agent: LocalAgent | None, *, as_json: bool
 ) -> list[asyncio.Task[None]]:
-    """Start and return the background tasks.
-
-    The tasks supervise the agent, print leader changes, print the agent's readings, and read keyboard commands.
-    """
+    """Start and return tasks that supervise the agent, print readings and leader changes, and read the keyboard."""
     tasks = [] if agent is None else [asyncio.create_task(agent.supervise())]
     if as_json:
         return tasks
@@ -160,10 +157,7 @@ async def _read_keys(cluster: LocalCluster) -> None:
 
 
 async def run_keys(cluster: LocalCluster, keys: str) -> str:
-    """Run a keyboard command and return the message for the user.
-
-    A command is k (kill), s (start), p (pause) or c (continue), followed by a node's number.
-    """
+    """Run a command such as `k2` (kill node 2) and return a message. `s` starts, `p` pauses and `c` continues."""
     match, count = _KEYS.fullmatch(keys.strip()), len(cluster.places)
     if match is None or int(match[2]) > count:
         return f"type k, s, p or c and a node from 1 to {count}: kill, start, pause, continue"

@@ -1,4 +1,1 @@
-"""The commands that write, read and remove events.
-
-The formats of files are in `shoal_host.event_files`.
-"""
+"""Commands that write, read and remove events. The file formats are in `shoal_host.event_files`."""

@@ -224,10 +224,7 @@ def _given(data: str | None) -> str:
 
 
 def _guessed(file: BinaryIO | None, table: TableForm | None) -> str:
-    """Guess the input format from the file's name.
-
-    Standard input is taken to be JSON lines, so that each line can be stored as it arrives.
-    """
+    """Guess the input format from the file's name. Standard input is read as JSON lines, which can be streamed."""
     if file is None:
         return "jsonl"
     ending = Path(file.name).suffix.lower()
@@ -260,10 +257,7 @@ def _records(
 
 
 def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:
-    """Yield `records` unchanged, but first print a hint if the input begins with a JSON array of objects.
-
-    Such a line is stored as a single event, which the user may not expect.
-    """
+    """Yield `records`. If the input starts with a JSON array of objects, warn that it becomes a single event."""
     if re.match(rb"\s*\[\s*\{", lines.beginning()):
         note(
             "shoal: a line that is an array is one event; --format json makes an event of each of its elements"

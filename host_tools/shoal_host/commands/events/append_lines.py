@@ -48,10 +48,10 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
 
 
 class Appender:
-    """Appends events, and handles the case that their ids were used in a stream that has been deleted.
+    """Appends events whose ids may have been used in a stream that has since been deleted.
 
-    Such an append raises EventDeleted. If `reuses_ids` is true, the events are stored again instead. This override
-    covers only the first stream deletion encountered. Ids from any other deletion still raise EventDeleted.
+    Such an append raises EventDeleted, unless `reuses_ids` is true. Even then, only the ids from one deletion can be
+    reused: the first deletion that an append runs into.
     """
 
     def __init__(self, *, reuses_ids: bool) -> None:
@@ -67,10 +67,7 @@ class Appender:
         *,
         skip_known: bool = False,
     ) -> Appended:
-        """Call `Streams.append`.
-
-        On EventDeleted, retry if id reuse is enabled. If it is disabled, add a hint about --reuse-ids to the error.
-        """
+        """Call `Streams.append`. On EventDeleted, retry if `reuses_ids` is set, or else suggest --reuse-ids."""
         append = partial(store.streams.append, stream_id, expected_version, events, skip_known=skip_known)
         try:
             return await append(reuse_ids=self._deletion)
@@ -84,9 +81,9 @@ class Appender:
 
 
 class LineAppends:
-    """Appends batches to one stream over one connection. The counts of stored events stay valid after an error.
+    """Appends batches to one stream over one connection, and counts the stored events.
 
-    If `are_timed_rows` is true, the events are table rows with a time column. `RowIds` then replaces their event ids.
+    Set `are_timed_rows` for table rows with a time column. Their event ids are then assigned by `RowIds`.
     """
 
     def __init__(
@@ -156,11 +153,10 @@ class LineAppends:
             await self._append(store, rest)
 
     async def _recognise(self, store: Store, batch: list[Record]) -> None:
-        """Count the leading rows of `batch` that an earlier release stored, under ids from `with_chained_ids`.
+        """Count the leading rows of `batch` that an earlier release imported, with ids from `with_chained_ids`.
 
-        Raises WrongExpectedVersion at the first new row. The rows are looked up by appending them with an impossible
-        expected version. Such an append stores nothing, but still detects duplicates. Unlike a read, it also detects
-        events that have since been removed or deleted.
+        Raises WrongExpectedVersion at the first new row. The lookup is an append with an impossible expected version,
+        which stores nothing but reports duplicates. A read would miss events that have since been removed.
         """
         self._sending = [record.line for record in batch]
         timed = [record.misread or record.event for record in batch]
@@ -185,8 +181,8 @@ class LineAppends:
             middle = len(batch) // 2
             if middle == 0:
                 raise
-            # Some id in the batch is already stored. Bisect the batch to isolate that event. If the stored content is
-            # the same, the event is skipped as a duplicate. If it differs, the error is raised.
+            # Some id in the batch is already stored, so bisect the batch to isolate that event. On its own, the event
+            # is skipped as a duplicate if its content is unchanged, and raises EventIdReused otherwise.
             await self._append(store, batch[:middle])
             await self._append(store, batch[middle:])
             return

@@ -110,10 +110,7 @@ def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> 
 
 
 def _delays(plan: RetentionPlan) -> list[str]:
-    """Return messages that explain why removal by age is delayed or blocked.
-
-    Earlier releases and test fakes leave `plan.notes` empty, so a default message is used for them.
-    """
+    """Return messages that say why removal by age is delayed. Older nodes give no reason, so a default is used."""
     if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
         return ["the age limit does not apply yet: the node's clock must first be synchronised for 24 hours"]
     return [*map(visible, plan.notes)]

@@ -174,7 +174,7 @@ def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
     if holders := {name for each in _streams(done) for name in each.held_by}:
         names = ", ".join(map(visible, sorted(holders)))
         note(
-            f"more events stay until they are settled by {names}; `shoal subscription show` shows the progress"
+            f"more events are kept until they are processed by {names}; `shoal subscription show` shows the progress"
         )
     if isinstance(done, ScavengedStreams) and done.uncovered:
         names = ", ".join(map(visible, done.uncovered[:_NAMED]))

@@ -50,7 +50,7 @@ pattern_option = click.option(
 
 
 def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --type, --tag, --any-tag, --pattern, --query and --since; the command gets `selection`."""
+    """Add --type, --tag, --any-tag, --pattern, --query and --since, and pass them to the command as `selection`."""
 
     @functools.wraps(command)
     def with_selection(

@@ -1,4 +1,1 @@
-"""The commands that build images, write cards, and update and inspect boards.
-
-Their logic is in `shoal_host.image`, `cards`, `ota` and `qemu`.
-"""
+"""Commands that build images, write cards, and update and inspect boards."""

@@ -163,11 +163,7 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
 
 
 async def _ask_all(cluster: ClusterClient) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
-    """Query all members, and return two results.
-
-    - A map from each member's URL to its device status, or to the error that occurred.
-    - The URLs at which shoald responded.
-    """
+    """Return each member's device status (or error) by URL, and the URLs at which shoald responded."""
     asked = await cluster.ask_all()
     states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))
     return dict(zip((each.url for each in asked), states, strict=True)), tuple(

@@ -105,8 +105,8 @@ def _pending(card: Card) -> Credentials:
     try:
         pending = read_record(card, card_layout().blocks["credentials"], Credentials)
     except ValueError:
-        # A write was interrupted. That is harmless if the board has booted, since its keys are then on the data
-        # partition.
+        # An interrupted write damaged the record. A board that has booted no longer needs it, because the board has
+        # copied its keys to the data partition.
         pending = None
     if pending is None and not has_booted(card_layout(), card):
         raise Failure(

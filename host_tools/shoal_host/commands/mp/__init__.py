@@ -1,4 +1,1 @@
-"""The subcommands of `shoal mp`, for microcontrollers.
-
-Their logic is in `shoal_host.mp`.
-"""
+"""The subcommands of `shoal mp`, for microcontrollers. Their logic is in `shoal_host.mp`."""

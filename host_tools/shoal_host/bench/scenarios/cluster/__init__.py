@@ -1,4 +1,1 @@
-"""Benchmarks of three-node clusters on loopback.
-
-The benchmarks measure throughput, compare it with etcd and NATS, and measure outages under faults.
-"""
+"""Benchmarks of three-node clusters on loopback: throughput compared with etcd and NATS, and outages under faults."""

@@ -1,7 +1,4 @@
-"""Compares the append throughput of shoal, etcd and NATS, with 64 connections spread over three nodes.
-
-Each store is measured through its client library, and shoal also over plain HTTP. These four setups take turns.
-"""
+"""Compares the append throughput of shoal, etcd and NATS, with 64 connections spread over three nodes."""
 
 from __future__ import annotations
 

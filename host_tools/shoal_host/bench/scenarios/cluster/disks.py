@@ -1,7 +1,6 @@
 """Measures elections and outages in a cluster whose disks are slow, stall or hang.
 
-The nodes come from `shoal lab` and have small journals. They therefore often start a new journal segment, which takes
-more than one sync.
+The nodes have small journals, so they often start a new journal segment. Starting one takes several syncs.
 """
 
 from __future__ import annotations

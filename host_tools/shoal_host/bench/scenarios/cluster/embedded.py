@@ -1,7 +1,4 @@
-"""Measures a cluster member that is embedded in the benchmark process, first as leader and then as follower.
-
-The other two members are `shoald` processes.
-"""
+"""Measures a cluster member that is embedded in the benchmark process, first as leader and then as follower."""
 
 from __future__ import annotations
 
@@ -104,10 +101,7 @@ class Found(msgspec.Struct, frozen=True):
 
 
 class Peer:
-    """Measures the round trip to a peer with a ping on the connection that carries Raft's messages.
-
-    The time includes framing, TLS, both event loops and the transport. It excludes the disk and Raft.
-    """
+    """Measures the round trip to a peer with a ping on Raft's TLS connection. The ping bypasses Raft and the disk."""
 
     def __init__(self, member: ClusterNode, node_id: str) -> None:
         self._dialler = member.transport._diallers[node_id]  # noqa: SLF001 - only the benchmark times single pings

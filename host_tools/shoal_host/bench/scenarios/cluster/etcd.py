@@ -1,9 +1,7 @@
 """A three-node etcd cluster on loopback, using Debian's `etcd-server` and the asyncio client `aetcd`.
 
-`aetcd` derives from the client `etcd3`. `etcd3` itself dates from 2020 and fails to import with current protobuf.
-
-Each append is a transaction that requires its key to be new. That condition corresponds to an expected version in
-shoal. By default, etcd syncs a member's log before that member counts towards the majority.
+The better-known client `etcd3` fails to import with current protobuf. To match shoal's expected-version check, each
+append is a transaction that requires its key to be new. Like shoal, etcd syncs to disk before it responds.
 """
 
 from __future__ import annotations

@@ -85,10 +85,7 @@ async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator
 async def _append(
     store: RemoteStore, stream_id: str, ack_log: AckLog, number: int, stop: asyncio.Event
 ) -> None:
-    """Append single events until `stop` is set.
-
-    After an error the stream's version is unknown, so the client continues on a new stream.
-    """
+    """Append events until `stop` is set. An error leaves the stream's version unknown, so a new stream is begun."""
     append, turn = writer(store, stream_id), 0
     while not stop.is_set():
         began = time.monotonic()
