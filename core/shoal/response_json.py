@@ -17,16 +17,13 @@ class AllStats(msgspec.Struct, frozen=True):
 
 
 class Attended(msgspec.Struct, frozen=True):
-    """The response that names a subscription's active consumer.
-
-    With the `single` strategy, `active` is the consumer that currently receives the events. Otherwise it is null.
-    """
+    """A subscription's `active` consumer, which receives all events. It is null unless the strategy is `single`."""
 
     active: str | None
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
-    """A subscription's checkpoint: the position up to which it has finished with all events."""
+    """A subscription's checkpoint: every event up to this position is acknowledged, skipped or parked."""
 
     checkpoint: int
 

@@ -21,7 +21,7 @@ KNOWN_MAX: Final = 64
 """The maximum number of other nodes' addresses in a hello."""
 
 STRANGER: Final = "stranger"
-"""Refusal reason: the node is not a member, at least not with this incarnation."""
+"""Refusal reason: the node is not a member, or its data directory is not the one that it joined with."""
 OLD_KEY: Final = "old-key"
 """Refusal reason: the member's key has been replaced."""
 OLD_RELEASE: Final = "old-release"
@@ -95,7 +95,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
     """The reason for closing a connection: a code such as `stranger`, and a sentence for the operator.
 
-    If the refused node has lost entries, `number` is the highest boot counter that the sender has seen from that node.
+    If the refused node has lost entries, `number` is the highest boot counter seen from that node.
     """
 
     reason: str
@@ -133,10 +133,7 @@ class PeerSeen(msgspec.Struct, frozen=True):
 
     @property
     def announced_addresses(self) -> tuple[str, ...]:
-        """The addresses in the peer's hello, or the connection's remote address if the hello lists none.
-
-        The peer may not be listening on that remote address.
-        """
+        """The addresses in the peer's hello, or else the connection's remote address, where it may not listen."""
         return self.hello.addresses or (self.address,)
 
     @property

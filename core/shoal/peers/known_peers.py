@@ -108,10 +108,7 @@ def _is_address(text: str) -> bool:
 
 
 def next_boot(data_dir: Path, above: int = 0) -> int:
-    """Increment and return the data directory's boot counter, making it greater than `above`.
-
-    Does blocking I/O. Raises OSError.
-    """
+    """Increment the boot counter, to a value greater than `above`, and return it. Blocks. Raises OSError."""
     path = data_dir / BOOTS_FILE
     try:
         before = int(path.read_bytes()[:20])

@@ -102,10 +102,7 @@ class Link(asyncio.Protocol):
         self.ready = False
         self.was_ready = False
         self.handed_over = False
-        """Whether the HTTP or enrolment protocol has taken over the connection.
-
-        That protocol may close the asyncio transport twice, which makes the transport unusable.
-        """
+        """Whether the connection has been handed over to the HTTP or enrolment protocol."""
         self.age_ticks = 0
         self.ended: Final = asyncio.get_running_loop().create_future()
         self._wanted = wanted
@@ -190,7 +187,7 @@ class Link(asyncio.Protocol):
         return True
 
     def tick(self) -> None:
-        """Close the connection if its handshake takes too long or the peer is silent. Called once a second."""
+        """Close the connection if the handshake is slow or the peer has stopped sending. Called once a second."""
         self.age_ticks += 1
         self._silent_ticks += 1
         if self._transport is None:

@@ -1,10 +1,10 @@
-"""Carries messages between the nodes of a cluster, over mutual TLS.
+"""Carries messages between the nodes of a cluster, over mutual TLS. No call waits for a peer.
 
 Each node dials every other node twice, for control messages and for bulk data, so that a snapshot never delays a
-heartbeat. A node sends on the connections that it dialled and receives on those that it accepted. A peer is identified
-by its certificate, and its messages are read only while the `refusal` callback, which knows the membership, accepts it.
-Messages may be lost when a connection breaks or its buffer is full, which Raft tolerates. Nothing here waits for a
-peer.
+heartbeat. A node sends on the connections that it dialled and receives on those that it accepted. Messages may be lost
+when a connection breaks or its buffer is full, which Raft tolerates.
+
+A peer is identified by its certificate. Its messages are read only while the `refusal` callback accepts it.
 """
 
 from __future__ import annotations
@@ -153,10 +153,7 @@ class PeerTransport:
                 self._diallers[node_id] = self._dialler(node_id, addresses)
 
     def probe(self, addresses: Sequence[str]) -> None:
-        """Discover the nodes at `addresses` and report them to the `seen` callback.
-
-        Each address is probed at most once a second. At most eight probes run at a time.
-        """
+        """Probe `addresses`, each at most once a second and eight at a time, and pass the nodes found to `seen`."""
         now_ms = self._clock.monotonic_ms()
         if len(self._probed_ms) > _REMEMBERED_MAX:
             self._probed_ms = {each: at for each, at in self._probed_ms.items() if each in addresses}
@@ -191,17 +188,14 @@ class PeerTransport:
         return node_id == self._identity.node_id if dialler is None else dialler.responds()
 
     def is_connected_from(self, node_id: str) -> bool:
-        """Return whether the peer `node_id` has an incoming connection to the local node.
-
-        Such a connection proves that the peer is running, even if the local node cannot dial it.
-        """
+        """Return whether the peer `node_id` has dialled this node and is still connected."""
         peers = (link.peer for link in self._links if link.ready and not link.dialled)
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
-        """Look for a second connected process that uses the same node id as `seen`.
+        """Look for another connected process with the node id of the peer `seen`.
 
-        Returns (the value of `ticks` at its latest message, its address), or None if there is no such process.
+        Returns the time of that process's latest message (in `ticks`) and its address, or None.
         """
         found = [
             (self.ticks - link.silent_ticks, link.address)
@@ -229,10 +223,7 @@ class PeerTransport:
         return self._identity.http
 
     def vouches(self, node_id: str, certificate: bytes | None) -> bool:
-        """Return whether `certificate` (DER) belongs to the peer `node_id` and its key is still trusted.
-
-        TLS has already verified the issuer.
-        """
+        """Return whether `certificate` (DER, already verified by TLS) names `node_id` and has a trusted key."""
         known = self._known.get(node_id)
         if known is None or certificate is None:
             return False
@@ -415,7 +406,7 @@ class PeerTransport:
             _log.debug("no node at %s: %s", address, error)
 
     async def _explain(self, link: Link, otherwise: str) -> None:
-        """Report an address at which no peer responded. Check once whether it is an HTTP port for clients."""
+        """Report that no peer responded at an address. The first time, check whether it is an HTTP port."""
         if link.address not in self.wrong_port_advice:
             if len(self.wrong_port_advice) >= _REMEMBERED_MAX:
                 self.wrong_port_advice.clear()

@@ -86,10 +86,7 @@ class Election:
         return not ask.transfer and (state.has_recent_leader or state.role == "leader")
 
     def on_ask_vote(self, sender: str, ask: AskVote) -> None:
-        """Grant or refuse a vote.
-
-        If the request has a higher term, the caller has already adopted that term, except for a pre-vote.
-        """
+        """Grant or refuse a vote. Except for a pre-vote, the caller must first adopt the request's term if higher."""
         state = self._state
         sound = (
             ask.term >= state.term

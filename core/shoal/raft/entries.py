@@ -79,10 +79,7 @@ class LogView:
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def last_of_term_at_most(self, index: int, term: int) -> int:
-        """Return the highest index, up to `index`, whose entry has a term of at most `term`.
-
-        If another log has `term` at `index`, the two logs cannot match beyond the result.
-        """
+        """Return the highest index up to `index` with a term of at most `term`. Used to find where two logs match."""
         index = min(index, self.last_index)
         while index >= self.first_index:
             run = bisect_right(self._starts, index) - 1
@@ -117,10 +114,7 @@ class LogView:
         return self.last_index - len(self._entries) + 1
 
     def from_index(self, index: int, max_bytes: int = MESSAGE_BYTES) -> list[Entry] | None:
-        """Return the entries from `index` on, or None if the entry at `index` is no longer cached.
-
-        The result is limited to `max_bytes`, but its first entry is included whatever its size.
-        """
+        """Return up to `max_bytes` of entries (at least one) from `index` on, or None if `index` is not cached."""
         skipped = index - self.cached_from
         if skipped < 0:
             return None
@@ -151,9 +145,8 @@ class LogView:
     def merge(self, prev_index: int, entries: Sequence[Entry]) -> None:
         """Merge a leader's entries into the log after `prev_index`, the index at which both logs agree.
 
-        Existing entries are kept, because they may have been acknowledged. The log is truncated only where a new entry
-        conflicts with an existing entry's term (paper, figure 2, AppendEntries 3). Raises ProtocolViolation if the
-        existing entry is committed.
+        The log is truncated only at an entry whose term conflicts (paper, figure 2, AppendEntries 3), because matching
+        entries may have been acknowledged. Raises ProtocolViolation if the conflicting entry is committed.
         """
         for offset, entry in enumerate(entries):
             if entry.index != prev_index + 1 + offset:
@@ -169,7 +162,9 @@ class LogView:
 
     def _truncate(self, index: int) -> None:
         if index <= self.commit:
-            raise ProtocolViolation(f"entry {index} would be replaced, but {self.commit} are committed")
+            raise ProtocolViolation(
+                f"entry {index} would be replaced, but the log is committed up to {self.commit}"
+            )
         # On a node without a state machine, the cache may begin after `index`.
         kept = max(0, index - self.cached_from)
         self._bytes -= sum(len(entry.data) for entry in self._entries[kept:])
@@ -216,10 +211,7 @@ class LogView:
         return entries
 
     def _trim(self, everywhere: int) -> None:
-        """Evict entries that are applied and durable from the cache.
-
-        Entries up to index `everywhere` are always evicted. Later ones are evicted only if the cache is too large.
-        """
+        """Evict applied, durable entries up to index `everywhere`, and beyond it if the cache is too large."""
         through = min(self.handed, self.durable, self._to_disk)
         most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
         dropped, index = 0, self.cached_from

@@ -38,7 +38,7 @@ class Following:
         if log.term_at(prev_index) != prev_term:
             if prev_index <= log.commit:
                 raise ProtocolViolation(
-                    f"{sender} has another entry at {prev_index}, which is committed here"
+                    f"{sender} has a different entry at {prev_index}, which is committed here"
                 )
             self._reject(sender, prev_index, prev_term)
             return
@@ -69,10 +69,7 @@ class Following:
         self.behind = None
 
     def _reject(self, sender: str, prev_index: int, prev_term: int) -> None:
-        """Reject an `Append` whose previous entry does not match this log (paper 5.3).
-
-        The response hints at the last index where the logs may agree, so that the leader can skip whole terms.
-        """
+        """Reject a mismatched `Append`, with a hint that lets the leader skip back whole terms (paper 5.3)."""
         log = self._state.log
         below = prev_index - 1 if prev_index <= log.last_index else log.last_index
         hint = max(log.commit, log.last_of_term_at_most(below, prev_term))

@@ -1,11 +1,10 @@
-"""Identifies the history of a Raft group. Event positions are comparable only within one history.
+"""Gives each history (timeline) of a cluster an id. Event positions are comparable only within one history.
 
-A cluster that is restored from a backup or recovered may have lost acknowledged events, and it reuses their positions.
-Restore and recovery therefore begin a new history, by adding a random *history mark* to the configuration.
+A restored or recovered cluster may have lost acknowledged events, and reuses their positions. It therefore starts a new
+history by adding a *history mark*, four zero bytes and four random bytes, to its configuration.
 
-The mark is 8 bytes that begin with four zeros. It is stored in `retired_keys`, which shoal's first release preserves. A
-separate field would break that release, which drops unknown fields when it changes the configuration and omits them
-when it recomputes a segment header's checksum.
+The mark is stored in `retired_keys`, because shoal's first release would drop a new field of the configuration, and
+would compute a different checksum for the segment header.
 """
 
 from __future__ import annotations
@@ -30,10 +29,7 @@ def prefixes(retired: bytes) -> list[bytes]:
 
 
 def is_mark(prefix: bytes) -> bool:
-    """Return whether an entry of `retired_keys` is a history mark.
-
-    A real key's hash is mistaken for a mark with a probability of 1 in 4 billion.
-    """
+    """Return whether an entry of `retired_keys` is a history mark. One key hash in 4 billion looks like one."""
     return prefix.startswith(_LEAD)
 
 
@@ -46,17 +42,16 @@ def with_new_history(configuration: Configuration, random_bytes: bytes) -> Confi
 
 
 def history_id(configuration: Configuration, cluster_id: str, created_index: int) -> str:
-    """Return the id of a store's history: 16 hexadecimal digits that are the same on every member.
+    """Return 16 hexadecimal digits that identify a store's timeline of events, the same on every member.
 
-    `created_index` is the index of the entry that created the store. It is part of the id because positions restart at
-    1 when a store is dropped and created again under the same name.
+    The id depends on `created_index`, the entry that created the store, because a recreated store reuses positions.
     """
     return _id_of(configuration.retired_keys, cluster_id, created_index)
 
 
 @lru_cache(maxsize=1024)
 def _id_of(retired_keys: bytes, cluster_id: str, created_index: int) -> str:
-    """The history id. It is cached, because every HTTP response carries it."""
+    """Compute `history_id`. The result is cached, because every HTTP response carries it."""
     mark = b"".join(prefix for prefix in prefixes(retired_keys) if is_mark(prefix))
     whole = b"%d:%b:%b" % (created_index, mark, cluster_id.encode())
     return blake2b(whole, digest_size=8).hexdigest()

@@ -56,18 +56,14 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Configuration(msgspec.Struct, frozen=True, array_like=True):
-    """The cluster's members, and the feature level that all of them support.
-
-    An entry that needs a higher feature level may not be proposed.
-    """
+    """The cluster's members, and the feature level that all of them support. No proposal may need a higher level."""
 
     members: tuple[Member, ...] = ()
     feature_level: int = 1
     retired_keys: bytes = b""
-    """The keys that are never accepted again, as concatenated 8-byte prefixes of their hashes.
+    """The keys that were replaced or belonged to removed members, as concatenated 8-byte hash prefixes.
 
-    A key is retired when it is replaced or its member is removed. One of the 8-byte values may be a history mark
-    instead of a key (see shoal.raft.history).
+    These keys are never accepted again. One value may instead identify the latest restore (see shoal.raft.history).
     """
 
     @property

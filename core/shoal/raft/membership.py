@@ -31,7 +31,9 @@ def check_change(before: Configuration, after: Configuration) -> None:
         raise ChangeRefused(f"a cluster has at most {MEMBERS_MAX} members")
     known = {member.node_id: member.incarnation for member in before.members}
     if any(known.get(member.node_id, member.incarnation) != member.incarnation for member in after.members):
-        raise ChangeRefused("a member with other data is another member: remove the old one first")
+        raise ChangeRefused(
+            "a node with a new data directory counts as a new member: remove the old one first"
+        )
     voting_before, voting_after = set(voters(before)), set(voters(after))
     if not voting_after:
         raise ChangeRefused("the last voter cannot be removed")
@@ -46,7 +48,7 @@ def with_learner(before: Configuration, learner: Member) -> Configuration:
         state = (
             "in the cluster"
             if found.incarnation == learner.incarnation
-            else "there with other data: remove it first"
+            else "a member, with a different data directory: remove it first"
         )
         raise ChangeRefused(f"{learner.node_id} is already {state}")
     return structs.replace(before, members=(*before.members, structs.replace(learner, voter=False)))
@@ -63,10 +65,7 @@ def with_voter(before: Configuration, node_id: str) -> Configuration:
 
 
 def with_learner_again(before: Configuration, node_id: str) -> Configuration:
-    """Return the configuration with a voter demoted to learner. Raises ChangeRefused.
-
-    A voter that has lost log entries is demoted so that it cannot vote until it has caught up.
-    """
+    """Demote a voter that has lost entries to a learner, and return the new configuration. Raises ChangeRefused."""
     _require(before, node_id)
     members = (structs.replace(m, voter=m.voter and m.node_id != node_id) for m in before.members)
     return structs.replace(before, members=tuple(members))
@@ -128,9 +127,9 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
-    """Return `after` with its `retired_keys` updated: keys that were in use only in `before` are added.
+    """Return `after`, with the keys that only `before` uses added to `retired_keys`.
 
-    The history mark (see shoal.raft.history) is kept even when `retired_keys` is full.
+    If that list is full, the value that identifies the latest restore (shoal.raft.history) is still kept.
     """
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}

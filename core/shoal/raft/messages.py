@@ -26,9 +26,8 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class AskVote(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """RequestVote: a candidate asks for a vote in `term`, or for a pre-vote if `pre` is set (thesis 9.6).
 
-    `incarnation` is the recipient's incarnation as listed in the candidate's configuration. A recipient whose data was
-    erased has a different incarnation and must not vote. `transfer` means that the leader itself requested this
-    election (thesis 3.10).
+    `incarnation` is the id that the candidate expects the recipient's data directory to have. If the id differs, the
+    recipient was erased and must not vote. `transfer` means that the leader requested this election (thesis 3.10).
     """
 
     term: int
@@ -99,10 +98,9 @@ class Behind(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class AskRead(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """A follower's request for the read index (thesis 6.4).
+    """A follower's request for the read index (thesis 6.4). `incarnation` identifies the sender's data directory.
 
-    If `confirmed` is set, a quorum must first confirm that the recipient is still the leader. `incarnation` is the
-    sender's incarnation, as in `Appended`.
+    If `confirmed` is set, a quorum must first confirm that the recipient is still the leader.
     """
 
     term: int

@@ -50,10 +50,7 @@ class RaftNode:
         self._reads = Reads(self._state)
         self._leading: Replication | None = None
         self.rebuilding = False
-        """Whether this node's databases are being copied from the leader.
-
-        The node may not lead until the copy is complete.
-        """
+        """Whether this node is copying its databases from the leader. It may not lead until the copy is complete."""
         self._unadvanced: Ready | None = None
         self._persisting_since_ms = NEVER_MS
         self._known_leader: tuple[int, str | None] = (0, None)
@@ -98,21 +95,18 @@ class RaftNode:
     def serves(self) -> bool:
         """Whether this node is a leader that can serve requests.
 
-        Such a leader has a state machine and is not transferring leadership. It has also given the driver all the
-        entries that were committed before its term.
+        It must have a state machine, not be transferring leadership, and have passed all entries of earlier terms to
+        the driver to apply.
         """
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        # On a slow disk, committed entries reach the driver late, so check `handed` too.
+        # On a slow disk, an entry may be committed well before it is passed to the driver, which `handed` tracks.
         return leading.has_committed and self._state.log.handed >= leading.began
 
     @property
     def abstains(self) -> bool:
-        """Whether this node neither campaigns nor votes, because it may have lost acknowledged data.
-
-        A leader that abstains steps down.
-        """
+        """Whether this node refuses to lead, campaign or vote, because it may have lost acknowledged data."""
         return self._state.abstains
 
     @abstains.setter
@@ -184,7 +178,7 @@ class RaftNode:
         self._update()
 
     def _is_of_this_term(self, sender: str, message: Message) -> bool:
-        """Compare the message's term with ours, and return whether to process the message (paper, 5.1).
+        """Return whether to process a message, given its term (paper 5.1).
 
         A higher term is normally adopted. A request with a lower term is answered with the current term.
         """
@@ -290,9 +284,8 @@ class RaftNode:
     def propose_configuration(self, configuration: Configuration, now_ms: int) -> int:
         """Propose a configuration, which takes effect at once (thesis 4.1), and return the index of its entry.
 
-        Raises NotLeader. Raises ChangeRefused while another change is in progress, and also until an entry of this term
-        is committed. Without that last check, two leaders could each commit a change that the other does not know
-        about.
+        Raises NotLeader. Raises ChangeRefused while another change is in progress, or until this leader has committed
+        an entry: a previous leader's change may still be pending.
         """
         self._state.now_ms = now_ms
         leading = self._require_leading()
@@ -325,10 +318,7 @@ class RaftNode:
         self._update()
 
     def transfer(self, target: str | None, now_ms: int) -> str:
-        """Transfer leadership to `target`, or to the best candidate if `target` is None.
-
-        Returns the id of the chosen member. Raises NotLeader, ChangeRefused.
-        """
+        """Transfer leadership to `target` (None: the best voter) and return its id. Raises NotLeader, ChangeRefused."""
         self._state.now_ms = now_ms
         leading = self._require_leading()
         chosen = target or leading.best_target()
@@ -403,7 +393,7 @@ class RaftNode:
         now_ms = state.now_ms
         given_up = leading.give_up_transfer()
         if self.stalled(now_ms) and leading.target is None and not self.is_alone:
-            # Heartbeats do not wait for the disk, so a leader whose disk hangs must step down by itself.
+            # A leader whose disk hangs still sends heartbeats, so no follower would replace it. It must step down.
             target = None if given_up else leading.best_target()
             if target is None:
                 self._follow(state.term)
@@ -424,10 +414,7 @@ class RaftNode:
         return self._leading is not None and self._leading.has_commit_to_announce
 
     def announce_commit(self, now_ms: int) -> None:
-        """On a leader, send the commit index to the followers that have not received it yet.
-
-        Raft does not require these extra messages.
-        """
+        """On a leader, send the commit index to the followers that lack it. Raft does not require these messages."""
         self._state.now_ms = now_ms
         if self._leading is not None:
             self._leading.announce_commit()

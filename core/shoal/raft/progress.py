@@ -23,10 +23,7 @@ class SendMode(Enum):
 
 
 class Progress:
-    """The replication progress of one member.
-
-    The member's log is durable and matches the leader's up to `matched`. `next_index` is the next entry to send.
-    """
+    """A member's replication progress: its durable log matches up to `matched`, and `next_index` is sent next."""
 
     def __init__(self, next_index: int, now_ms: int) -> None:
         self.mode = SendMode.PROBE

@@ -1,9 +1,8 @@
 """ReadIndex: lets a read see every write acknowledged before it, without relying on clocks (thesis 6.4).
 
-The leader notes its commit index, has a quorum confirm its leadership in a round of heartbeats, and responds with that
-index. Many reads share one round. A follower asks the leader for the index and serves the read once it has applied that
-index. The follower's request itself confirms the leader, so no round is needed if leader and follower form a quorum
-(docs/design/raft.md says why).
+The leader notes its commit index, and confirms its leadership with a round of heartbeats that many reads share. A
+follower asks the leader for that index, and serves the read once it has applied the index. The request shows that the
+follower still accepts the leader, so no round is needed if these two form a quorum (see docs/design/raft.md).
 """
 
 from __future__ import annotations
@@ -51,10 +50,7 @@ class Reads:
             self._take(sender, ask.read_id, leading, by_round=by_round)
 
     def _is_quorum(self, sender: str, ask: AskRead) -> bool:
-        """Return whether this leader and `sender` together form a quorum.
-
-        The result is False if the sender's incarnation differs from the one in the configuration.
-        """
+        """Return whether this leader and `sender` form a quorum. A sender whose data was erased does not count."""
         state, member = self._state, self._state.find(sender)
         if member is None or member.incarnation != ask.incarnation:
             return False

@@ -23,10 +23,7 @@ class Replication:
         self._confirmed = confirmed
         state.leader = state.own.node_id
         self.began = state.log.last_index + 1
-        """The index of this term's no-op entry.
-
-        Entries of earlier terms are committed only when the no-op entry is committed (paper 5.4.2).
-        """
+        """The index of this term's no-op entry. Committing it also commits the entries of earlier terms (5.4.2)."""
         self.progress: dict[str, Progress] = {}
         self.read_round = 0
         self.confirmed_round = 0
@@ -160,8 +157,7 @@ class Replication:
             if progress.in_flight and state.now_ms - progress.moved_ms > 2 * state.timeout_ms:
                 progress.resend()  # the entries were lost, or the member's disk has stalled
                 progress.moved_ms = state.now_ms
-            # While replicating, use the last acknowledged index. The member would reject a `prev_index` that names an
-            # entry still in flight.
+            # While replicating, use the last acknowledged index, because the member may not have later entries yet.
             replicating = progress.mode is SendMode.REPLICATE
             prev_index = progress.matched if replicating else progress.next_index - 1
             if state.log.term_at(prev_index) is None:

@@ -32,7 +32,7 @@ class RandomSource(Protocol):
 
 
 class Own(msgspec.Struct, frozen=True):
-    """This member's node id and the incarnation of its data directory."""
+    """This member's node id, and the random id of its data directory (`incarnation`)."""
 
     node_id: str
     incarnation: bytes
@@ -98,7 +98,7 @@ class State:
 
     @property
     def member(self) -> Member | None:
-        """This node's `Member` in the configuration, or None if the node is not listed with its current incarnation."""
+        """This node's `Member` in the configuration, or None unless its node id and data directory id both match."""
         return self.roster.own
 
     @property

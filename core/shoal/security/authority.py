@@ -92,10 +92,7 @@ def rotate(directory: Path, step: Step) -> Authorities:
 
 
 def _next_step(directory: Path, ca_pem: bytes) -> Step:
-    """Return the next rotation step.
-
-    The step is derived from the files on disk, so a step that a power cut interrupted is returned again.
-    """
+    """Derive the next rotation step from the files on disk. An interrupted step is returned again."""
     if len(roots(ca_pem)) == 1:
         return "begin"
     try:

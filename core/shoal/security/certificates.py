@@ -39,7 +39,7 @@ ROOTS_MAX: Final = 4
 HOSTS_MAX: Final = 32
 """The maximum number of names and addresses in a certificate."""
 _STATEMENT: Final = b"shoal statement\0"
-"""The prefix of all data that `vouch` signs. It keeps that data from being mistaken for a certificate."""
+"""The prefix of all data that `vouch` signs, so that its signature can never pass for that of a certificate."""
 
 
 class CertificateError(ValueError):
@@ -190,10 +190,7 @@ def check_issued(certificate: bytes, ca_pem: bytes) -> None:
 
 
 def vouch(authority: Authority, statement: bytes) -> bytes:
-    """Sign `statement` with the authority's key and return the signature. Raises CertificateError.
-
-    The signed bytes have a prefix, so the signature cannot be passed off as that of a certificate.
-    """
+    """Sign `statement` with the authority's key and return the signature. Raises CertificateError."""
     return _key(authority.key).sign(_STATEMENT + statement)
 
 

@@ -1,11 +1,10 @@
-"""A node's key and certificate on disk, and the TLS contexts built from them.
+"""A node's key and certificate on disk (`key.pem`, `cert.pem`, `ca.pem`), and the TLS contexts built from them.
 
-The directory holds `ca.pem`, `cert.pem` and `key.pem`. Connections use mutual TLS 1.3 only. The only trusted root is
-the cluster's authority; during a rotation, both the old and the new authority are trusted. Host names and validity
-periods are not checked, because boards change address and have no reliable clock.
+Connections use mutual TLS 1.3 and trust only the authorities in `ca.pem`. Host names and validity periods are not
+checked, because boards change address and have no reliable clock.
 
-A new key is written to `next-key.pem`, and replaces the old key once `cert.pem` matches the new key. Because `cert.pem`
-alone decides which key is valid, a power cut is safe at any point.
+A new key waits in `next-key.pem` until `cert.pem` matches it. A power cut therefore always leaves a key that matches
+the certificate.
 """
 
 from __future__ import annotations
@@ -91,10 +90,7 @@ def load_identity(directory: Path) -> TlsIdentity:
 
 
 def joining_context() -> ssl.SSLContext:
-    """Return the TLS context for a joining node, which has no certificate or trusted root yet.
-
-    The context does not verify the peer: shoal.enrolment authenticates the peer instead.
-    """
+    """Return a TLS context for a joining node. It verifies nothing: shoal.enrolment authenticates the peer."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -170,8 +166,7 @@ def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
-    # A client certificate is optional, because a joining node has none yet. link.py allows a connection without a
-    # certificate only for enrolment.
+    # A joining node has no certificate yet. link.py lets such a client use only the enrolment protocol.
     context.verify_mode = ssl.CERT_OPTIONAL if accepts else ssl.CERT_REQUIRED
     context.verify_flags |= ssl.VerifyFlags(NO_CHECK_TIME)
     context.load_verify_locations(cadata=ca_pem.decode("ascii"))

@@ -1,7 +1,6 @@
-"""Tracks which tokens a node's `tokens.json` has contained, and which local changes have reached the cluster.
+"""The file `tokens-shared.json`, which tracks the synchronisation of a node's `tokens.json` with the cluster.
 
-The record is `tokens-shared.json` in the same directory. Commands that change tokens on this machine read the record to
-see how far a change has propagated.
+Commands that change tokens read this record to see how far a change has propagated.
 """
 
 from __future__ import annotations
@@ -30,26 +29,17 @@ class TokenRecord(msgspec.Struct, frozen=True):
     """Whether the nodes of the cluster share their tokens, which they do from feature level 2 on."""
     index: int = 0
     seen: tuple[str, ...] = ()
-    """The ids of the tokens seen in `tokens.json`.
-
-    A token that was revoked on this node stays listed until the revocation has reached the cluster.
-    """
+    """The ids of the tokens seen in `tokens.json`. A revoked id stays until the cluster has the revocation."""
     unshared: tuple[str, ...] = ()
     """The ids of tokens whose creation or revocation on this node has not reached the cluster yet."""
     waits_for: tuple[str, ...] = ()
     """The nodes whose `tokens.json` may still be out of date."""
     incarnation: str = ""
-    """The incarnation of the node's data directory when the record was written.
-
-    If the incarnation has changed since, the node is a new member and `index` no longer applies.
-    """
+    """The id of the data directory when the record was written. If that id has changed, `index` is invalid."""
 
 
 def load_record(data_dir: Path) -> TokenRecord | None:
-    """Load the record, or return None if the node was never in a cluster.
-
-    Blocks. Raises ConfigError if the file is damaged.
-    """
+    """Load the record, or return None if the node was never in a cluster. Blocks. Raises ConfigError if damaged."""
     path = data_dir / RECORD_FILE
     try:
         record = msgspec.json.decode(path.read_bytes(), type=TokenRecord)

@@ -112,10 +112,7 @@ class TokenFile:
         self._tokens: tuple[Token, ...] = ()
 
     def tokens(self) -> tuple[Token, ...]:
-        """Return all tokens, rereading the file if it has changed. Raises ConfigError if the file is unusable.
-
-        If the file becomes invalid while the server runs, access fails closed: every caller gets the error.
-        """
+        """Return all tokens, rereading the file if it has changed. Raises ConfigError as long as it is unusable."""
         seen = self._stamp()
         if seen != self._seen:
             self._tokens = self._read() if seen is not None else ()
@@ -123,10 +120,9 @@ class TokenFile:
         return self._tokens
 
     def guards(self) -> bool:
-        """Return whether requests need a token.
+        """Return whether requests need a token. Raises ConfigError.
 
-        They do once the first token has been created, even if all tokens are revoked later. Removing the file lifts the
-        requirement, but only if the node's cluster has never had tokens. Raises ConfigError.
+        They do if the token file exists, even with all tokens revoked, or if the node's cluster has ever had tokens.
         """
         if self._stamp() is not None:
             return True
@@ -178,11 +174,7 @@ class TokenFile:
             self._write(tokens)
 
     def _note_revoked(self, token_id: str) -> None:
-        """Add a revoked token's id to the `TokenRecord`, so that the revocation is sent to the cluster.
-
-        After a power cut the record may not list the id yet. Updating only `tokens.json` would not be enough, because
-        that file may be removed.
-        """
+        """Add a revocation to the `TokenRecord`, so that it reaches the cluster even if `tokens.json` is removed."""
         record = load_record(self.path.parent)
         if record is not None:
             seen, unshared = (

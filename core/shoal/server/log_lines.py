@@ -26,10 +26,7 @@ CLOSE_S: Final = 1.0
 
 
 def configure_logging(config: Config) -> PrintingHandler:
-    """Send all log lines to stderr, and return the handler.
-
-    The handler's `put` method prints other output in order with the log lines.
-    """
+    """Send all log lines to stderr. Returns the handler, whose `put` prints other output in order with the log."""
     handler = PrintingHandler()
     if config.log_format == "json":
         handler.setFormatter(JsonFormatter())
@@ -143,10 +140,7 @@ class PrintingHandler(logging.Handler):
         self.put("")
 
     def _next(self) -> tuple[int, str] | None:
-        """Wait for the next line to write, and return it.
-
-        If a burst of repeated lines ends during the wait, queue the burst's last suppressed line.
-        """
+        """Wait for and return the next line. When a burst of repeats ends, queue its last suppressed line."""
         while True:
             with self._deciding:
                 calm, waits = self._repeats.calm(), self._repeats.leaves_out

@@ -18,9 +18,9 @@ _TURNS: Final = 4
 
 
 class ServiceManager:
-    """Sends reports to the service manager, whose socket is given by the environment variables in `environ`.
+    """Sends reports to the service manager's socket, which the variables in `environ` name.
 
-    `turn_s` is the interval between reports in seconds, or None if there is no service manager.
+    `turn_s` is the interval between reports, or None if there is no service manager.
     """
 
     def __init__(self, environ: Mapping[str, str], pid: int) -> None:

@@ -185,7 +185,7 @@ class Shoald:
             await asyncio.to_thread(stand_alone, config.data_dir)
 
     async def _restore_time(self) -> None:
-        """Restore the time that this node had learned before `shoald` restarted, and save later updates to disk."""
+        """Restore the node's estimate of the current time from before the restart, and save later estimates."""
         directory, clock, helper = self._config.data_dir, self._node.clock, self._node.helper
         boot = await asyncio.to_thread(boot_id)
         clock.restore(await asyncio.to_thread(read_time, directory, boot))
@@ -237,9 +237,9 @@ class Shoald:
         self._stack.callback(warm_up.cancel)
 
     def _forward_to_leader(self, cluster: ClusterNode) -> LeaderProxy:
-        """Forward requests that only the leader can handle, and accept the requests that other members forward.
+        """Set up the forwarding of requests to the leader, both from this node and to it.
 
-        At shutdown, forwarded requests are drained after the requests of this node's own clients.
+        At shutdown, requests from other members are drained after those of this node's own clients.
         """
         from shoal.http.leader_proxy import LeaderProxy
 

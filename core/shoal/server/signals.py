@@ -47,11 +47,7 @@ def prepare_signals() -> None:
 
 
 def end_at_once_on(number: signal.Signals) -> None:
-    """Make signal `number` end the process immediately.
-
-    The signal's default action normally suffices. As PID 1 in a container, however, the process must install a handler,
-    or the kernel ignores the signal.
-    """
+    """Make signal `number` end the process immediately, even as PID 1, where default actions are ignored."""
     signal.signal(number, _end if os.getpid() == 1 else signal.SIG_DFL)
 
 
@@ -78,10 +74,7 @@ class Daemon:
         self.stop = asyncio.Event()
 
     async def run(self, open_node: Callable[[], AbstractAsyncContextManager[RunningNode]]) -> None:
-        """Open and run the node until `stop` is set, reopening the node whenever it asks to be reopened.
-
-        If the node fails, its error is raised.
-        """
+        """Run the node until `stop` is set, reopening it whenever it asks. Raises the error that made it fail."""
         while not self.stop.is_set():
             async with open_node() as served:
                 self._ready(served.ready_line())

@@ -1,8 +1,8 @@
 """Restarts the background tasks of shoald when they fail.
 
-A task should run until `close` cancels it. Any other end is a failure, which is logged and reported to telemetry. The
-task is then restarted after a delay that doubles from `first_ms` to `most_ms`. A run of at least `healthy_ms` resets
-the delay. A critical task is not restarted: its error is set on the future `failed`, whose awaiter ends the process.
+A task that ends before `close` cancels it has failed. The failure is logged and reported to telemetry, and the task
+restarts after a delay that doubles from `first_ms` to `most_ms`. A run of `healthy_ms` or more resets the delay. A
+critical task is not restarted: its error is set on the future `failed`, and the process ends.
 """
 
 from __future__ import annotations
@@ -29,10 +29,7 @@ class RestartBackoff(NamedTuple):
     healthy_ms: int = 60_000
 
     def delay_ms(self, attempt: int, jitter: float) -> float:
-        """Return the delay before restart number `attempt`, starting at 1.
-
-        `jitter` is between 0 and 1, and shortens the delay by up to half.
-        """
+        """Return the delay before restart `attempt` (1 is the first). `jitter`, 0 to 1, shortens it by up to half."""
         return backoff(attempt, self.first_ms, self.most_ms, jitter)
 
 

@@ -228,10 +228,7 @@ def open_storage(
 
 
 def _remove_interrupted_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
-    """Remove a partial copy of the databases that this node was making when it stopped.
-
-    A partial copy from another node is kept, so that its transfer can resume.
-    """
+    """Remove a partial local copy of the databases. A partial download is kept, so that it can resume."""
     later = next_generation(generation)
     directory = places.directory(later)
     if _is_alone(journal) or not (directory / CATALOG).exists():
@@ -272,10 +269,7 @@ def _remove_databases(files: Files, directories: Sequence[Path]) -> None:
 def open_databases(
     files: Files, journal: Journal, places: Places, generation: str, settings: Settings, *, bare: bool
 ) -> Engine:
-    """Open a generation and replay the journal entries that it lacks. Raises StorageError.
-
-    With `bare`, the journal is not replayed.
-    """
+    """Open the database set `generation` and, unless `bare` is set, replay the journal. Raises StorageError."""
     directory = places.directory(generation)
     suspect = (directory / SUSPECT).exists()
     engine = open_engine(
@@ -309,8 +303,7 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
             f"{engine.oldest_applied}; restore the data directory as a whole"
         )
     through = _committed(journal, engine)
-    # Mark the files with the feature level first, so that an older release cannot resume an interrupted replay under
-    # the old rules.
+    # Raise the files' feature level first, so that an older release cannot resume an interrupted replay.
     engine.raise_file_level(level_at(journal.configurations, through))
     records = journal.read(engine.oldest_applied)
     level = level_at(journal.configurations, engine.oldest_applied)
@@ -366,10 +359,7 @@ def mark_diverged(files: Files, directory: Path) -> None:
 
 
 def explained(error: BaseException, directory: Path) -> BaseException:
-    """Convert the error that stopped the node to one that tells the operator what to do.
-
-    If the error is a bug, its traceback is logged.
-    """
+    """Convert a fatal error to one that tells the operator what to do. The traceback of a bug is logged."""
     if isinstance(error, ShoalError | OSError):
         return error
     if is_disk_full(error):
@@ -394,12 +384,7 @@ def new_identity(config: Config, entropy: Callable[[int], bytes]) -> Identity:
 def remove_orphans(files: Files, engine: Engine, others: Iterable[Path] = ()) -> list[Path]:
     """Remove the store files that the catalogue does not list, and return their paths.
 
-    A file is orphaned in two cases:
-
-    - The node stopped just after the store was dropped.
-    - Power failed before the store's creation was committed. The leader then resends the store's entries, which must be
-      applied to an empty file.
-
+    Such a file remains if the node stops just after a store is dropped, or before a store's creation is committed.
     `others` are additional directories to search. Files there that belong to other nodes are kept.
     """
     elsewhere = (path for directory in others for path in directory.glob("*-*.db"))

@@ -165,10 +165,7 @@ _BLOCK_BYTES: Final = 4096
 
 
 def read_past_cache(journal: Path) -> None:
-    """Check that the disk responds, by reading one journal block without the page cache. Blocks. Raises OSError.
-
-    The check only reads, because writing wears out flash.
-    """
+    """Check that the disk responds, by reading one journal block without the page cache. Blocks. Raises OSError."""
     segment = min(journal.glob("*.seg"), default=None)
     if segment is None:
         return
@@ -204,9 +201,6 @@ def allow_files(count: int) -> int:
 
 
 def stores_that_fit() -> int:
-    """Return how many stores fit within the open file limit.
-
-    A node may not have more stores than this, because it opens all of them at startup.
-    """
+    """Return how many stores fit within the open file limit. A node keeps all its stores open."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else max(0, soft - OTHER_FILES) // FILES_PER_STORE

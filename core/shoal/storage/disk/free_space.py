@@ -27,10 +27,8 @@ _log = logging.getLogger(__name__)
 class FreeSpace:
     """Monitors the free space on one node's disk.
 
-    `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume.
-
-    - Appends stop while the reserve file (see `Reserve`) is missing, because a full disk could then not be relieved.
-    - If no reserve is configured, appends resume once a journal segment (`needed_bytes`) fits on the disk.
+    `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume. They resume
+    once the reserve file (see `Reserve`) is allocated or, if none is configured, once `needed_bytes` are free.
     """
 
     def __init__(
@@ -115,10 +113,7 @@ NAME = "reserve"
 
 
 class Reserve:
-    """A preallocated file of `size` bytes that can be deleted to make space. This class is thread-safe.
-
-    The reserve lets operations that free space succeed even when another program has filled the disk.
-    """
+    """A preallocated file of `size` bytes, deleted when the disk is full so that cleanup can run. Thread-safe."""
 
     def __init__(self, files: Files, data_dir: Path, size: int) -> None:
         self._files = files
@@ -130,10 +125,7 @@ class Reserve:
 
     @property
     def floor_bytes(self) -> int:
-        """The disk space that must stay free, besides the reserve, so that the databases can grow.
-
-        This is half the size of the reserve, minus `reusable_bytes`.
-        """
+        """The space to keep free for the databases to grow: half the reserve's size, minus `reusable_bytes`."""
         return max(0, self._size // 2 - self.reusable_bytes)
 
     @property

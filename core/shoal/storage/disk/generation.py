@@ -21,7 +21,7 @@ from shoal.storage.disk.files import Files
 CURRENT = "CURRENT"
 FIRST_GENERATION = "g1"
 NO_GENERATION = "g0"
-"""A placeholder for the name of the previous generation, used when installing the first set of databases."""
+"""The name that stands for the previous set of database files when there is none."""
 RESTORING = "restoring"
 """The content of the CURRENT file while a backup is being restored."""
 _GENERATION = re.compile("g[0-9]+")
@@ -44,7 +44,7 @@ class Places(msgspec.Struct, frozen=True):
         return self.data_dir / "db"
 
     def directory(self, generation: str) -> Path:
-        """Return a generation's main directory, which holds the catalogue and, by default, the stores' files."""
+        """Return the directory of the database set `generation`, with the catalogue and, by default, the stores."""
         return self.root / generation
 
     def of_store(self, generation: str, name: str) -> Path:
@@ -53,7 +53,7 @@ class Places(msgspec.Struct, frozen=True):
         return self.directory(generation) if own is None else _under(own, generation)
 
     def others(self, generation: str) -> list[Path]:
-        """Return the directories that hold `generation` for stores that have their own directory."""
+        """Return the directories of the database set `generation` for stores that are configured to be elsewhere."""
         return [_under(each, generation) for each in self.other_directories]
 
 
@@ -73,7 +73,7 @@ def _under(own: Path, generation: str) -> Path:
 
 
 def current_generation(files: Files, places: Places) -> str:
-    """Return the generation in use, creating it at the first start. Raises StorageError if CURRENT is invalid."""
+    """Return the name of the database set in use, created at first start. Raises StorageError if CURRENT is bad."""
     root = places.root
     files.mkdir(root)
     if CURRENT not in files.names(root):
@@ -100,7 +100,7 @@ def require_whole(name: str, data_dir: Path) -> None:
 
 
 def next_generation(name: str) -> str:
-    """Return the name of the generation that follows `name`."""
+    """Return the name of the database directory that follows `name`, such as `g2` after `g1`."""
     return f"g{int(name[1:]) + 1}"
 
 

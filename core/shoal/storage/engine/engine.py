@@ -127,9 +127,9 @@ class Engine:
         self.bytes_pending = 0
         self.commits = 0
         self.copied_after = MAX_VERSION
-        """The index of the last entry that a database copy in progress is sure to contain.
+        """While the databases are being copied, the journal must keep the entries after this index.
 
-        The journal must keep all later entries. The value is `MAX_VERSION` unless a copy is being made or installed.
+        The copy may lack those entries. The value is `MAX_VERSION` when no copy is being made or installed.
         """
 
     @property
@@ -202,10 +202,7 @@ class Engine:
         return min(database.applied_index for database in self.databases())
 
     def quick_check(self, *, everything: bool) -> None:
-        """Run SQLite's quick check on the small files, or on all with `everything`. Raises DatabaseCorrupt.
-
-        Large files are normally skipped, because a node must restart quickly.
-        """
+        """Run SQLite's quick check, skipping large files unless `everything` is set. Raises DatabaseCorrupt."""
         for database in self.databases():
             if not everything and database.path.stat().st_size > CHECKED_BYTES:
                 continue
@@ -302,9 +299,8 @@ class Engine:
     def raise_file_level(self, level: int) -> None:
         """Durably mark the database files with feature level `level`, so that older releases refuse to open them.
 
-        An older release would apply new entries by the old rules and diverge. The leader therefore marks its files
-        before it proposes raising the cluster's level. The catalogue is marked first, so that after a power cut the
-        next start can mark the remaining stores.
+        An older release would apply new entries by the old rules and diverge. The catalogue is marked first, so that
+        the next start can finish the job after a power cut.
         """
         if level <= self.file_level:
             return
@@ -443,7 +439,7 @@ class Engine:
         known = {self.path_of(name) for name in self.created}
         self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
         for name, store in list(self.stores.items()):
-            # If the rollback undid a drop and re-creation of this store, the open file is the wrong one.
+            # If the rollback undid a drop and re-creation, the open file belongs to the discarded new store.
             if name not in self.created or store.db.path != self.path_of(name):
                 self.stores.pop(name).close()
         for name in self.created:
@@ -471,10 +467,7 @@ class Engine:
         }
 
     def close(self) -> None:
-        """Close all files. Safe to call twice.
-
-        Open transactions are rolled back. Their entries are still in the journal.
-        """
+        """Close all files, rolling back open transactions. The journal still has their entries. Safe to call twice."""
         if not self._closed:
             self._closed = True
             for store in self.stores.values():

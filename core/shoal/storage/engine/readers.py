@@ -1,10 +1,9 @@
 """Runs reads outside the event loop, on a store's read-only connections or on the writer's connection.
 
-A read that runs longer than the store's timeout is interrupted, so that no reader pins the WAL for long.
+A read is interrupted at the store's timeout, so that no reader pins the WAL for long.
 
-A read is *heavy* if it takes long or returns many bytes. Only a few heavy reads run at once, which limits their memory
-and leaves threads for light reads. Whether a read is heavy is not known in advance. So when all slots for heavy reads
-are taken, a read is first tried with small time and size limits, and waits for a slot only if it exceeds them.
+Only a few *heavy* (slow or large) reads run at once, which limits memory and leaves threads for light reads. When all
+their slots are taken, a new read is tried with small time and size limits. If it exceeds them, it waits for a slot.
 """
 
 from __future__ import annotations
@@ -41,17 +40,11 @@ BRIEF_MS = 25
 BRIEF_STEPS = 20_000
 """The number of SQLite virtual machine steps between clock checks, about half a millisecond."""
 LONG_STEPS = 4_000_000
-"""The number of SQLite virtual machine steps, about 100 ms, between checks that the caller is still waiting.
-
-Checks are rare because each one must acquire the GIL.
-"""
+"""The number of SQLite steps, about 100 ms, between checks for cancellation. Each check acquires the GIL."""
 
 
 class _Running:
-    """A handle for interrupting a query in flight.
-
-    The handle refers to the connection only while the query runs, so `expire` cannot interrupt a later query.
-    """
+    """A handle for interrupting one query. It drops the connection when the query ends, to spare later queries."""
 
     __slots__ = ("_connection", "_lock", "expired")
 
@@ -209,10 +202,7 @@ class StoreReaders:
     def _read_lightly(
         self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]
     ) -> tuple[T] | None:
-        """Try a query as a light read, and return its result in a 1-tuple.
-
-        Returns None if the query takes longer than `BRIEF_MS` or its page would exceed `LIGHT_BYTES`.
-        """
+        """Try a query and return its result in a 1-tuple, or None if it exceeds `BRIEF_MS` or `LIGHT_BYTES`."""
         bounds = next(
             (each for each in arguments if isinstance(each, Bounds) and each.max_bytes > LIGHT_BYTES), None
         )
@@ -325,9 +315,8 @@ class _EngineFetch(Protocol):
 class ReadSetFetcher:
     """Fetches the stored data that the state machine needs to evaluate commands.
 
-    `pool` and `conditions` are dedicated workers, so client reads cannot delay them. The query of an append condition
-    first runs on the single `conditions` thread. If the query takes longer than `BRIEF_MS`, it is restarted on the
-    store's readers, so that it does not delay other queries.
+    `pool` and `conditions` are dedicated workers, so client reads cannot delay them. An append condition's query runs
+    on the single `conditions` thread. After `BRIEF_MS` it restarts on the store's readers, to free that thread.
     """
 
     def __init__(
@@ -348,7 +337,7 @@ class ReadSetFetcher:
     def fetch(
         self, needs: Sequence[Need], done: Callable[[dict[str, ReadSet] | BaseException], None]
     ) -> None:
-        """Fetch the read sets on a worker thread, and call `done` on the event loop with the result or the error."""
+        """Fetch the data for `needs` on a worker thread, and call `done` on the loop with the result or error."""
         if any(need.store not in self._readers for need in needs):
             self._writer.submit(lambda: self._engine.fetch(needs), done)
         else:

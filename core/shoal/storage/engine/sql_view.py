@@ -16,8 +16,7 @@ from shoal.types import MAX_VERSION, Query
 class SqlView:
     """A store's state as of the last applied entry, read directly from the writer's connection.
 
-    Accessing the connection flushes buffered rows, so methods answer from memory when they can. For example, an
-    acknowledgement of a subscription's events needs no SQL.
+    Methods answer from memory when they can, because using the connection forces buffered rows to be written.
     """
 
     def __init__(self, store: StoreDb) -> None:
@@ -48,7 +47,7 @@ def _revision(connection: apsw.Connection, document_id: str) -> int:
 
 
 def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
-    """Fetch one store's read set. The caller ensures that the connection sees a single snapshot of the file."""
+    """Fetch the data that `need` requests from one store. The connection must see a single snapshot of the file."""
     found = ReadSet()
     for stream_id in need.heads:
         found.heads[stream_id] = queries.head(connection, stream_id)

@@ -1,8 +1,7 @@
 """Writes the state machine's changes to one store's SQLite file, and serves reads on the writer's connection.
 
-Everything here runs on the writer thread, or without concurrency during recovery. Rows are inserted with multi-row
-statements, so apsw releases the GIL once per statement instead of once per row. Reacquiring the GIL is what limits
-throughput when the event loop is busy on another core.
+Everything here runs on the writer thread, or without concurrency during recovery. Each INSERT carries many rows,
+because apsw must reacquire the GIL after every statement, which is slow while the event loop is busy.
 """
 
 from __future__ import annotations
@@ -57,10 +56,7 @@ _EVENT_COLUMNS = (
     "metadata_type, tags, chain"
 )
 _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
-"""The row counts of the prepared INSERT statements.
-
-Powers of two cover any number of rows with few statements, and thus with few releases of the GIL.
-"""
+"""The row counts of the prepared INSERT statements. Powers of two cover any count with few statements."""
 _ROW = "(" + ",".join("?" * len(_EVENT_COLUMNS.split())) + ")"
 _MANY_EVENTS = {
     n: f"INSERT INTO event ({_EVENT_COLUMNS}) VALUES {','.join([_ROW] * n)}"  # noqa: S608 - placeholders
@@ -188,10 +184,7 @@ class StoreDb:
         self.db.commit(index, term)
 
     def flush(self) -> None:
-        """Write the buffered rows.
-
-        Buffering lets the row of a busy stream or subscription be written once per commit instead of once per change.
-        """
+        """Write the buffered rows. Buffering avoids rewriting a busy stream's or subscription's row at each change."""
         if self._moved:
             self.db.connection.executemany(
                 "UPDATE stream SET version=?, chain=?, digest=? WHERE id=?",
@@ -263,8 +256,7 @@ class StoreDb:
     def _with_chain(self, changes: list[RowsAppended], rows: list[Row]) -> list[tuple[Any, ...]]:
         """Convert `rows` to rows of the event table: replace names by their numeric ids, and add hash chain values.
 
-        The result is built column by column, because building it row by row would take most of the writer thread's
-        time.
+        The result is built column by column, which is much faster than row by row.
         """
         heads = dict(head for change in changes for head in change.heads)
         known = {stream_id: self._stream(stream_id, head) for stream_id, head in heads.items()}
@@ -358,7 +350,8 @@ class StoreDb:
             if head.deletion is not None:
                 keep_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        execute(  # Delete a removed version's snapshot if the snapshot is older than that version's event.
+        # Delete snapshots at removed versions, if they were saved before the event with that version.
+        execute(
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
             (change.stream_id, head.visible_from, number),
@@ -374,10 +367,7 @@ class StoreDb:
             self._remove("event_id=? AND stream=?", event_id, number)
 
     def reclaim(self) -> None:
-        """Remove one batch of the rows of deleted streams or, if there are none, of expired event ids.
-
-        Readers cannot see these rows, so their removal may take any number of calls.
-        """
+        """Remove one batch of deleted events or, if there are none, of expired event ids. Readers see neither."""
         self.db.begin()
         found = self.db.connection.execute(
             "SELECT s.id, s.name FROM reclaim r JOIN stream s ON s.id = r.stream LIMIT 1"

@@ -31,10 +31,7 @@ ROW_BYTES = 1024
 STEP_PAUSE_S = 0.05
 """The pause between vacuum steps, which remove deleted rows or release their space."""
 BUSY_FACTOR = 6
-"""The factor by which the pause between vacuum steps grows while new entries arrive.
-
-Each step competes with the journal for the disk.
-"""
+"""How many times longer vacuum pauses while entries arrive, because it competes with the journal for the disk."""
 QUIET_S = 30.0
 """The WALs are truncated when no entry has been applied for this long. Otherwise they would never shrink."""
 
@@ -85,10 +82,7 @@ class Writer:
 
     @property
     def backlog(self) -> int:
-        """The number of rows that are queued but not yet applied.
-
-        The backlog is held in memory, so a large row counts as several.
-        """
+        """The number of rows queued but not yet applied. A large row counts as several, to reflect its memory use."""
         return self._taken - self._done
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
@@ -190,9 +184,9 @@ class Writer:
         return job()
 
     def _guarded(self, job: Callable[[], object], index: int) -> bool:
-        """Run `job`. If the disk is full, release the reserve and replay the journal up to entry `index`.
+        """Run `job`, and return False if the databases have failed for good.
 
-        Returns False if the databases cannot continue.
+        If the disk fills up, delete the reserve file and recover by replaying the journal up to entry `index`.
         """
         try:
             job()
@@ -299,7 +293,7 @@ def is_unfinished(engine: Engine) -> bool:
 
 
 def falls_behind(engine: Engine) -> bool:
-    """Return whether new rows arrive so fast that the next vacuum step must run soon to keep the files small."""
+    """Return whether deleted rows await removal while many new rows arrive, so that vacuum must run soon."""
     return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
         store.reclaiming for store in engine.stores.values()
     )

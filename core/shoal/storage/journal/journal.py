@@ -98,10 +98,7 @@ class Journal:
     # -- reading ---------------------------------------------------------------------------------
 
     def read(self, after: int) -> Iterator[Record]:
-        """Iterate in order over the entries after index `after`, reading one segment at a time.
-
-        Entries that a leader has since replaced are skipped.
-        """
+        """Iterate over the entries after index `after`, one segment at a time, skipping any that were replaced."""
         unread, self._unread = self._unread, None
         segments = tuple(self._segments)  # copied, because another thread may drop segments
         return self._read(after, [*map(msgspec.structs.replace, segments)], unread)
@@ -109,10 +106,7 @@ class Journal:
     def _read(
         self, after: int, segments: Sequence[_Segment], unread: Sequence[Record] | None
     ) -> Iterator[Record]:
-        """Yield the entries after `after` from `segments`, a copy of the segment list.
-
-        Each segment is read only up to its recorded `end`, because later bytes may be partly written.
-        """
+        """Yield the entries in `segments` after index `after`, ignoring bytes beyond each segment's recorded `end`."""
         for place, segment in enumerate(segments):
             current = segment is segments[-1]
             if segment.last_index <= after and not current:
@@ -190,10 +184,7 @@ class Journal:
         return elapsed_ns
 
     def reserve_space(self, payload_bytes: int, *, use_reserve: bool = False) -> None:
-        """Start a new segment if a record with `payload_bytes` does not fit in the current one.
-
-        Raises DiskFull (nothing was written).
-        """
+        """Start a new segment unless a record of `payload_bytes` fits. Raises DiskFull (nothing was written)."""
         if not self.fits(payload_bytes):
             self._roll(record_bytes(payload_bytes), use_reserve=use_reserve)
 
@@ -255,10 +246,7 @@ class Journal:
         return len(self._segments) > 1 and self._segments[0].last_index <= index
 
     def surplus_through(self, segments: int) -> int:
-        """Return the index to pass to `drop_through` so that at most `segments` segments remain.
-
-        Returns 0 if no segment needs to be dropped.
-        """
+        """Return the index for `drop_through` that leaves at most `segments` segments, or 0 if none need go."""
         return self._segments[-segments - 1].last_index if len(self._segments) > segments else 0
 
     # -- installing a Raft snapshot --------------------------------------------------------------
@@ -385,10 +373,7 @@ class Journal:
 
 
 def head_resets(head: SegmentHead, last_index: int, last_term: int) -> bool:
-    """Return whether the segment with header `head` restarts the log instead of continuing it.
-
-    That happens when `reset_to` installs a Raft snapshot.
-    """
+    """Return whether the segment with header `head` restarts the log, as it does after a Raft snapshot."""
     return (head.first_index - 1, head.last_term) != (last_index, last_term)
 
 
@@ -401,10 +386,10 @@ def open_journal(
     floor_bytes: int,
     may_create: bool,
 ) -> Journal:
-    """Open the journal and truncate a torn tail. If there is no journal and `may_create` is set, create one.
+    """Open the journal and truncate a partly written last record. With `may_create`, create a missing journal.
 
-    Raises JournalCorrupt if a durable record is damaged or missing. Raises StorageError if there is no journal and
-    `may_create` is false. The caller passes false when the databases already hold data.
+    Raises JournalCorrupt if a durable record is damaged or missing, and StorageError if there is no journal and
+    `may_create` is false.
     """
     files.mkdir(directory)
     files.sync_dir(directory.parent)

@@ -47,10 +47,7 @@ class Identity(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SegmentHead(msgspec.Struct, frozen=True, array_like=True):
-    """A segment's header. `size` is the size of the segment in bytes.
-
-    The header holds enough Raft state to open the log without any older segment.
-    """
+    """A segment's header, with its `size` in bytes and enough Raft state to open the log without older segments."""
 
     identity: Identity
     sequence: int
@@ -101,10 +98,7 @@ _head_decoder = msgspec.msgpack.Decoder(SegmentHead)
 
 
 def encode_head(head: SegmentHead) -> tuple[bytes, int]:
-    """Return the encoded header block and its checksum.
-
-    The checksum serves as the salt of the segment's records, and as the `chain` field of the first record.
-    """
+    """Return the encoded header and its checksum, which seeds the checksums of the segment's records."""
     body = _encode(head)
     checksum = xxh3_64(body)
     lead = _HEADER_LEAD.pack(MAGIC, FORMAT, 0, len(body), checksum)

@@ -57,10 +57,7 @@ class SegmentFiles:
         return found.records
 
     def repair_end(self, path: Path, fd: int, found: Scan) -> list[str]:
-        """Cut a torn record off the last segment, and restore the file to its preallocated size.
-
-        Returns messages for the operator.
-        """
+        """Cut a torn record off the last segment and restore the file's size. Returns messages for the operator."""
         notes: list[str] = []
         missing = found.head.size - self._files.size(path)
         if missing > 0:

@@ -65,10 +65,7 @@ def all_branches(connection: apsw.Connection, selection: EventFilter) -> list[Br
 def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
     """Return the FROM clauses, with their arguments, that find the events matching `item`.
 
-    Each clause scans one index range. Of these two plans, the one that scans fewer events is used:
-
-    - a single clause for the item's rarest tag
-    - one clause for each of the item's types
+    The result is one clause for the item's rarest tag or one for each of its types, whichever scans fewer events.
     """
     types = _numbers(connection, "type", item.types)
     tags = _numbers(connection, "tag", item.tags)
@@ -149,8 +146,7 @@ def select(
 def version_after(connection: apsw.Connection, stream_id: str, position: int) -> int | None:
     """Return the version of the stream's first event after `position`, or None if the stream is unknown.
 
-    If there is no such event, return the version that the next event will have. This is a binary search, since versions
-    grow with positions.
+    If there is no such event, return the version that the next event will have.
     """
     found = connection.execute("SELECT id, version FROM stream WHERE name = ?", (stream_id,)).fetchone()
     if found is None:

@@ -58,15 +58,11 @@ _SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata
 FIRST_RANGE = 4_096
 """The number of positions in the first range that `first_match` searches."""
 SCAN_ROWS = 20_000
-"""The number of rows scanned per page when the only filter is a stream pattern.
-
-The page's `next` cursor points past the scanned rows.
-"""
+"""The number of rows scanned per page when the only filter is a stream pattern."""
 SCOPED_POSITIONS = 100_000
 """The number of positions searched per page in a read by type or tag, if the token allows only some streams.
 
-A limit is needed because the type and tag indexes also list the events of forbidden streams. The limit is in positions,
-not index entries, so that the `next` cursor does not reveal how many forbidden events match.
+The indexes also list forbidden events. Counting index entries would let the `next` cursor reveal their number.
 """
 
 
@@ -222,10 +218,7 @@ def _event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bou
 
 
 def _scan(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
-    """Return one page of events by scanning in position order.
-
-    If streams are filtered by a pattern or a scope, the page scans at most `SCAN_ROWS` positions.
-    """
+    """Return one page of events in position order. With a stream filter, scan at most `SCAN_ROWS` positions."""
     if selection.stream_pattern is not None or scope_of(selection):
         bounds = bounds.first(SCAN_ROWS)
     rows = connection.execute(
@@ -244,13 +237,9 @@ def first_match(
 ) -> Hit | None:
     """Return the first readable event from position `low` to `high` that matches `query`, or None.
 
-    If no readable event matches, the result may refer to a removed event that could have matched. The search covers
-    ever wider ranges of positions, so an early match is cheap.
-
-    Two arguments describe changes that are not in the file yet:
-
-    - `hidden` maps each newly deleted stream to its first readable version.
-    - `removed` describes newly removed events.
+    If no readable event matches, the result may refer to a removed event that could have matched. Two arguments
+    describe changes that are not in the file yet: `hidden` maps each newly deleted stream to its first readable
+    version, and `removed` describes newly removed events.
     """
     selection = EventFilter(query=query, system=True)
     (last,) = connection.execute("SELECT max(position) FROM event").fetchone() or (None,)
@@ -271,10 +260,9 @@ def first_match(
 def removed_match(
     connection: apsw.Connection, query: Query, after: int, more: Removed = NOTHING_REMOVED
 ) -> int | None:
-    """Return the highest position at which a removed event may have matched `query`.
+    """Return the highest position above `after` at which a removed event may have matched `query`, or None.
 
-    Returns None if there is no such position greater than `after`. `more` describes removals that are not in the file
-    yet.
+    `more` describes removals that are not in the file yet.
     """
     if not has_deletions(connection):
         return None
@@ -389,10 +377,9 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
 
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
-    """Return the latest snapshot, up to version `last`, that covers the event with the same version.
+    """Return the latest snapshot, up to version `last`, that was saved after the event with the same version.
 
-    A snapshot covers the event only if it was saved after the event. Timestamps show the order, because the state
-    machine gives each event a later timestamp than all earlier snapshots.
+    Comparing their timestamps is safe, because each event gets a later timestamp than all earlier snapshots.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:
@@ -491,10 +478,9 @@ def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
 def events_at(
     connection: apsw.Connection, positions: Iterable[int], max_bytes: int
 ) -> tuple[list[Row], int | None]:
-    """Return the readable events at `positions` in ascending order, and the position at which reading stopped.
+    """Return the readable events at `positions` in ascending order, and where reading stopped early, or None.
 
-    Reading stops after `max_bytes`, but includes at least one event. The returned position is None if reading did not
-    stop early.
+    Reading stops after `max_bytes`, but includes at least one event.
     """
     # CROSS JOIN preserves the order of the list. With ORDER BY, SQLite would copy the rows into a table to sort them.
     rows = connection.execute(

@@ -62,10 +62,7 @@ def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bou
 def _likely_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> Iterable[Row]:
-    """Return the stored rows whose metadata may match `relation`.
-
-    The result can include false positives: in CBOR metadata, SQLite can only check that the value occurs somewhere.
-    """
+    """Return the rows whose metadata may match `relation`. CBOR metadata can give false positives."""
     rows: Iterable[Row] = connection.execute(
         f"SELECT s.name, {fields(connection)} FROM event e NOT INDEXED {JOINS} WHERE {_WITH_METADATA} "  # noqa: S608 - constants
         f"AND CASE WHEN NOT {_IN_SCOPE} THEN 0 "

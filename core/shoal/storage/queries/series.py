@@ -1,4 +1,4 @@
-"""Computes a series. SQLite extracts and groups JSON values. Python handles CBOR and the in-memory tail."""
+"""Computes a time series. SQLite aggregates JSON events. Python handles CBOR and the newest events, in memory."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def _span(connection: apsw.Connection, events: _Events, view: ScanView, query: S
 def _decoded(
     connection: apsw.Connection, events: _Events, view: ScanView, fields: Fields
 ) -> Iterator[Summary]:
-    """Yield a summary for each event that SQLite cannot decode: CBOR events and those in the in-memory tail."""
+    """Yield a summary for each event that SQLite cannot aggregate: CBOR events, and recent events in memory."""
     stored = connection.execute(
         f"SELECT e.data, e.content_type, {events.time}, e.position FROM {events.source} "  # noqa: S608 - constants
         f"AND e.content_type = '{CBOR}'",
@@ -136,10 +136,7 @@ def _grouped_json(
 
 
 def _json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
-    """Return the SQLite JSON paths that `path` may mean, as named SQL arguments.
-
-    There can be several, for example because a numeric step may be an object key or an array index.
-    """
+    """Return the JSON paths that `path` may mean, as named SQL arguments. A number may be a key or an index."""
     if path is None:
         return {}
     tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in meanings(path))

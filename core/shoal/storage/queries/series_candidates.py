@@ -32,17 +32,11 @@ from shoal.store.common.ports import ScanView, Scope
 EXACT_ROWS: Final = 100_000
 EXACT_BYTES: Final = 128 * 1024 * 1024
 SURVEY_ROWS: Final = 2_000
-"""The number of rows in the first round of sampling, which is spread evenly over the index.
-
-The times of these rows determine where the second round samples.
-"""
+"""The number of rows in the first, evenly spread sample. Their times decide where to sample next."""
 SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
 MAX_RANGES: Final = 256
-"""The maximum number of separate position ranges taken from the time index, newest first.
-
-If there are more, all earlier positions are merged into one extra range.
-"""
+"""The maximum number of position ranges taken from the time index. Older ranges are merged into one more."""
 
 LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
 
@@ -117,8 +111,8 @@ def _index_parts(
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
         versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        # The exact query was too slow, so use only the stream index. The type index may have been the cause, because it
-        # also lists events that the token may not read.
+        # `only_sample` means that the exact query was too slow. Avoid the type index, which also lists events that the
+        # token may not read.
         if only and query.only_sample:
             return parts
     if query.event_type is not None:
@@ -170,7 +164,7 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
 
     The result is thinned out evenly until its events fit in `SAMPLE_BYTES`.
     """
-    # Stop each search at the previous key, so that no excluded index entry is scanned twice.
+    # Stop each backward search at the previous key, so that the searches do not overlap.
     newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
     sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
     gaps = json.dumps([*pairwise([0, *sorted(keys)])])
@@ -183,10 +177,7 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
 def _newest(
     connection: apsw.Connection, view: ScanView, query: SeriesQuery, positions: Sequence[int]
 ) -> list[int]:
-    """Return a list with the position of the series' newest event, searching `positions` in descending order.
-
-    The list is empty if no event matches within the first `EXACT_BYTES` of payloads.
-    """
+    """Return the first of `positions` that matches the series, in a list. Give up after `EXACT_BYTES` of payloads."""
     condition, arguments = matching(connection, view, query)
     rows = connection.execute(
         f"SELECT e.position FROM (SELECT e.position, sum({COST}) OVER (ROWS UNBOUNDED PRECEDING) - {COST} AS spent "  # noqa: S608 - constants
@@ -208,10 +199,9 @@ class OwnStreams(NamedTuple):
     def positions(
         self, connection: apsw.Connection, event_type: str | None, ranges: Sequence[range]
     ) -> list[int]:
-        """Return the positions of the events in these streams, in descending order.
+        """Return the positions of these streams' events in descending order, without scanning other streams.
 
-        Only events between the lowest and highest position of `ranges` are included, and only those of `event_type` if
-        it is given. The cost depends only on the number of events in these streams.
+        Only events from the lowest to the highest position of `ranges` are included, and of `event_type` if given.
         """
         if not ranges or not self.events:
             return []

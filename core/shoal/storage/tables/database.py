@@ -101,10 +101,7 @@ class Database:
         migrate(self.connection, self._migrations, self.path.name, schema)
 
     def migrate_durably(self, schema: int) -> None:
-        """Like `migrate`, but sync the change before returning, even while readers are active.
-
-        A checkpoint is not enough, because it may sync nothing while a long read blocks it.
-        """
+        """Like `migrate`, but sync the change before returning, even if a long read blocks checkpoints."""
         self.connection.execute("PRAGMA synchronous=FULL")
         try:
             self.migrate(schema)

@@ -32,10 +32,7 @@ DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
 FORGET_IDS: Final = 5_000
 """The number of ids removed in one step."""
 _BATCH_IDS: Final = 50
-"""The number of ids per INSERT.
-
-The GIL is released while a statement runs. A single-row statement would end before the event loop could take it.
-"""
+"""The number of ids per INSERT. A single-row INSERT releases the GIL too briefly for the event loop to run."""
 _UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
 
@@ -105,10 +102,7 @@ def keep_deletion(
 def keep_ids(
     connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
 ) -> None:
-    """Save the ids of a stream's events up to version `through`, before those events are removed.
-
-    Ids that are too old to be needed for deduplication are not saved.
-    """
+    """Save the ids still needed for deduplication, before a stream's events up to version `through` are removed."""
     known_from, life_from = 0, None
     if head is not None and head.deletion is not None:
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
@@ -146,8 +140,8 @@ def keep_ids(
 def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -> None:
     """Remove a deleted event's id from `deleted_id`, because a new event reuses the id.
 
-    A stream that was deleted at feature level 1 has no `deletion` row. This function adds that row, because the
-    stream's stored versions will have gaps from now on.
+    Also add the `deletion` row if it is missing, as it is for a stream deleted at feature level 1. That row preserves
+    the hash from which the stream's hash chain continues.
     """
     connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
     if deletion_of(connection, stream) is None:
@@ -161,10 +155,7 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
 
 
 def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
-    """Remove a batch of a tombstoned stream's retained event ids. Returns whether more may remain.
-
-    After the last batch, the stream's `deletion` row is removed too.
-    """
+    """Remove a batch of a tombstoned stream's saved ids, and finally its `deletion` row. True if more may remain."""
     if not has_deletions(connection):
         return False
     if _forget_ids_of(connection, stream):
@@ -187,11 +178,7 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLI
 
 
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
-    """Remove a batch of the event ids that were kept for the oldest deletion. Returns whether more may remain.
-
-    Nothing is removed until all ids of that deletion have expired. The table may therefore hold twice as many ids as
-    are still valid.
-    """
+    """Remove a batch of the oldest deletion's event ids, once all have expired. Returns whether more may remain."""
     if not has_deletions(connection):
         return False
     found = connection.execute(
@@ -212,10 +199,7 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
 
 
 def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
-    """Record the highest position of any removed event, and the same for each type and tag.
-
-    Append conditions are checked against these positions.
-    """
+    """Record the highest removed position, overall and for each type and tag. Append conditions need these."""
     lasts = [("any", "", removed.position)]
     lasts += [("type", name, position) for name, position in removed.types.items()]
     lasts += [("tag", name, position) for name, position in removed.tags.items()]

@@ -21,10 +21,7 @@ from shoal.storage.disk.generation import write_whole
 from shoal.types import Limits
 
 MOST_BYTES: Final = 512 * 1024 * 1024
-"""The maximum size of an append or a snapshot.
-
-The limit leaves room in a SQLite row for escaped names and tags, under any configuration.
-"""
+"""The maximum size of an append or a snapshot. It leaves room in a SQLite row for escaped names and tags."""
 ROW_BYTES: Final = 999_000_000
 """The maximum combined size of the data and metadata in one row. The other columns are small."""
 

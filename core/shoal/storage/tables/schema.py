@@ -1,8 +1,8 @@
 """The SQLite schema, as numbered migrations, and the migrations that belong to each feature level.
 
-`user_version` is the number of the last migration applied. Each migration runs in a transaction of its own. A release
-refuses a file with more migrations than it knows, so `user_version` also determines the oldest release that can read
-the file. A file is therefore migrated only as far as the active feature level requires.
+Each migration runs in its own transaction and sets `user_version` to its number. A release refuses a file with
+migrations that it does not know. To keep a downgrade possible, a file is migrated only as far as the active feature
+level requires.
 """
 
 from __future__ import annotations
@@ -191,10 +191,7 @@ def level_of_catalog(schema: int) -> int:
 def migrate(
     connection: apsw.Connection, migrations: tuple[str, ...], name: str, through: int | None = None
 ) -> None:
-    """Apply the missing migrations up to number `through`, or all missing ones if `through` is None.
-
-    Raises StorageError if a later release wrote the file.
-    """
+    """Apply the missing migrations up to `through` (None: all). Raises StorageError for a later release's file."""
     (done,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
     if done > len(migrations):
         raise StorageError(

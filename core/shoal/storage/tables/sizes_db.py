@@ -86,10 +86,7 @@ def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, 
 
 
 class _Sizes:
-    """Estimates the sizes of a stream's events with versions `first` to `last`.
-
-    All events in one block are assumed to have the same size.
-    """
+    """Estimates the sizes of a stream's events from version `first` to `last`, using the average of each block."""
 
     def __init__(self, connection: apsw.Connection, stream: int, first: int, last: int) -> None:
         self._first, self._last = first, last

@@ -74,10 +74,7 @@ class SubscriptionsDb:
         return state_of(fields)
 
     def apply(self, change: SubscriptionChange) -> None:
-        """Apply a change in the open transaction. The subscription's own row is buffered until `flush`.
-
-        An event whose stream was deleted in the meantime is not parked.
-        """
+        """Apply a change, buffering the subscription's row until `flush`. Events of deleted streams are not parked."""
         if isinstance(change, SubscriptionDeleted):
             self._delete(change.name)
             return
