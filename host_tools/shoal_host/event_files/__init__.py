@@ -1,4 +1,1 @@
-"""Reads events from JSON, CSV and TSV files, and exports them as CSV.
-
-The commands that use these readers are in `shoal_host.commands.events`.
-"""
+"""Reads events from JSON, CSV and TSV files, and exports them as CSV, for `shoal_host.commands.events`."""

@@ -21,10 +21,7 @@ NO_READING: Final = re.compile(
 _SIGNS: Final = {"point": ".", "comma": ","}
 _THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
 _WITH_COMMA: Final = re.compile(r"-?[0-9]+,([0-9]{1,2}|[0-9]{4,})")
-"""Matches a number whose comma must be a decimal comma.
-
-A comma before exactly three digits is not matched, because it may be a thousands separator.
-"""
+"""Matches a number with a decimal comma, except forms like 1,500 whose comma may separate thousands."""
 
 
 def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable[[str], str | None]:
@@ -32,9 +29,8 @@ def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable
 
     The function returns None for an empty cell and for a word that means "no reading".
 
-    `decimal` is the decimal separator: "point", "comma" or None. None assumes a point, but refuses a number such as
-    1.500, which could mean 1500. Comma-separated tables (`with_commas_between`) are exempt from that check, since
-    locales that write 1.500 for 1500 use other separators.
+    `decimal` is "point", "comma" or None. With None, a point is assumed, but 1.500 is refused because it could mean
+    1500. A comma-separated table may contain 1.500, since locales that mean 1500 do not separate cells with commas.
     """
     sign = _SIGNS[decimal or "point"]
     number = re.compile(rf"-?(0|[1-9][0-9]*)({re.escape(sign)}[0-9]+)?([eE][+-]?[0-9]+)?")

@@ -28,20 +28,17 @@ TEXT_AT_ONCE: Final = 64 * 1024
 _BEFORE_FORMULA: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
 )
-"""Matches each position where an apostrophe must be inserted so that a spreadsheet sees no formula.
+"""Matches the positions where an apostrophe must be inserted to keep a spreadsheet from seeing a formula.
 
-A spreadsheet that expects semicolons or tabs as separators ignores the quotes around a cell. It can therefore start a
-new cell after any semicolon, tab or line break.
+These include positions inside a cell, because a spreadsheet may split even a quoted cell at a semicolon, tab or line
+break.
 """
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class EventTable:
-    """Buffers events, and then writes them as CSV.
-
-    The header cannot be written until all events are known, because any event may add a column.
-    """
+    """Buffers events and writes them as CSV at the end, because any event may add a column to the header."""
 
     def __init__(self) -> None:
         self._columns = dict.fromkeys(OWN_COLUMNS)
@@ -94,10 +91,7 @@ def _row(event: Event) -> dict[str, object]:
 
 
 def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, object]]:
-    """Yield an object's fields as (name, value) pairs, naming nested fields `outer.inner`.
-
-    An aggregation operator such as `{"$sum": 3}` is replaced by its value.
-    """
+    """Yield an object's (name, value) pairs. Nested names become `outer.inner`, and `{"$sum": 3}` becomes 3."""
     for key, tagged in data.items():
         tag = read_tag(tagged)
         value = tag.value if isinstance(tag, (Sum, Overwrite)) else tagged

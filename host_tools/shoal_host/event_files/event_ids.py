@@ -31,11 +31,8 @@ CREATE TABLE chained (digest BLOB, version INTEGER, id TEXT, PRIMARY KEY (digest
 def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Record]:
     """Yield the records, with a generated id for each event that has none.
 
-    Each id is a hash of the event and the previous id; the chain starts from the stream id. Equal events therefore get
-    different ids. If a file is truncated, corrected or extended, the events before the first change keep their ids.
-
-    Rows with a time column are stored under ids from `RowIds` instead. Their chained ids serve only to recognise rows
-    that an earlier release imported.
+    Each id is a hash of the event and the previous id, so equal events get different ids. If a file is edited or
+    extended, the events before the first change keep their ids. For tables with a time column, see `RowIds`.
     """
     last = uuid5(_NAMESPACE, stream_id)
     for record in records:
@@ -51,11 +48,8 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
 class RowIds:
     """Generates event ids for the rows of a table with a time column.
 
-    An id is derived from the stream, the row's time and content, and the number of identical rows before it. Identical
-    rows are counted in a temporary SQLite database, which spills to disk.
-
-    Earlier releases used `with_chained_ids` instead. A row that they imported keeps its old id. To find such rows, the
-    stream is read once over the time range of the file.
+    An id is a hash of the stream, the row's time and content, and the number of identical rows before it. Earlier
+    releases used `with_chained_ids` instead. Rows that they imported are looked up in the stream and keep their ids.
     """
 
     def __init__(self, stream_id: str) -> None:
@@ -97,7 +91,7 @@ class RowIds:
         return str(UUID(bytes=bytes(raw)))
 
     async def _cover(self, streams: Streams, span: Span) -> None:
-        """Record the chained ids of the stored events in the time range `span`, skipping times already read."""
+        """Load the ids that `with_chained_ids` gave to stored events in the time range `span`, if not yet loaded."""
         read = self._read or Span(span.since_us, span.since_us - 1)
         self._read = Span(min(span.since_us, read.since_us), max(span.until_us, read.until_us))
         for since_us, until_us in ((span.since_us, read.since_us - 1), (read.until_us + 1, span.until_us)):

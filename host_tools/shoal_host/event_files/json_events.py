@@ -16,10 +16,7 @@ from shoal_host.event_files.records import Record
 from shoal_host.terminal.exits import one_line
 
 MakeEvent = Callable[[bytes, str], NewEvent]
-"""A function that creates an event from JSON text.
-
-The second argument is the text's location in the file, for error messages.
-"""
+"""Creates an event from JSON text and the text's location in the file, which is used in error messages."""
 
 _MARK: Final = re.compile(rb'["\[\]{},]')
 _REST_OF_TEXT: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
@@ -52,10 +49,7 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
 
 
 def event_of(common: NewEvent) -> MakeEvent:
-    """Return a function that makes events from JSON text.
-
-    Each event is a copy of `common`, with the text as its data.
-    """
+    """Return a function that turns JSON text into a copy of the event `common`, with that text as its data."""
 
     def make(raw: bytes, place: str) -> NewEvent:
         read_json(raw, place)
@@ -69,10 +63,9 @@ def read_json_events(
 ) -> Iterator[Record]:
     """Yield the events in JSON Lines input or in a single JSON array. Raises InvalidRequest.
 
-    If the input begins with an array, each element is an event. Exception: if `arrays` is false and the array is on a
-    single line, the whole array is the data of one event.
-
-    A truncated last line is skipped in a file (`of_file`). In a pipe it is an error, because the writer has failed.
+    If `arrays` is false, an array that fits on one line is the data of one event instead of a list of events. A
+    truncated last line is skipped in a file (`of_file`). In a pipe it is an error, because it means that the writer
+    failed.
     """
     if lines.beginning(0 if arrays else LINE_BYTES).lstrip().startswith(b"[") and (
         arrays or not _is_json(lines.beginning())
@@ -133,10 +126,7 @@ def _elements(pieces: Iterable[bytes], line: int) -> Iterator[tuple[int, bytes]]
 
 
 class _Array:
-    """Splits a JSON array into elements as its text arrives in pieces.
-
-    At most one element and the current piece are buffered.
-    """
+    """Splits a JSON array that arrives in pieces into its elements, buffering at most one element and one piece."""
 
     def __init__(self, line: int) -> None:
         self.closed = False

@@ -89,15 +89,12 @@ class _Header(NamedTuple):
 
     @property
     def has_values(self) -> bool:
-        """Whether any of `names` is a number, a date or a time, which suggests a title such as `Serial,12345`."""
+        """Whether a cell is a number, a date or a time. If so, the row may be a title such as `Serial,12345`."""
         return any(map(_VALUE.match, self.names))
 
     @property
     def first_values(self) -> list[str]:
-        """The first row below the header that contains a number, a date or a time, or [] if there is none.
-
-        Only the first `UNIT_ROWS` + 1 rows are searched.
-        """
+        """The first of the next `UNIT_ROWS` + 1 rows that contains a number, a date or a time, or [] if none does."""
         rows = (fitted(row, self.names) for row in self.below[: UNIT_ROWS + 1])
         return next((row for row in rows if any(map(_VALUE.match, row))), [])
 
@@ -114,10 +111,7 @@ def cleaned(row: list[str]) -> list[str]:
 
 
 def fitted(cells: list[str], names: list[str]) -> list[str]:
-    """Pad or trim `cells` to the length of `names`, if the two rows differ only in trailing empty cells.
-
-    Otherwise return `cells` unchanged.
-    """
+    """Pad or trim `cells` to the length of `names`, but only if all extra cells or extra names are empty."""
     if len(cells) == len(names) or any(cells[len(names) :]) or any(names[len(cells) :]):
         return cells
     return (cells + [""] * len(names))[: len(names)]
@@ -151,18 +145,15 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
     if len(found) > 1 and not form.literal_names:
         both = " and ".join(_SEPARATORS[separator] for separator in found)
         raise InvalidRequest(
-            f"line {lines.number + header.at + 1} has {both} between the column names: put names that contain one "
-            "in quotes"
+            f"line {lines.number + header.at + 1} has {both} between the column names: put names that contain a "
+            "separator in quotes"
         )
     units = _unit_rows(header, form)
     return Layout(header.at, header.separator, header.below[:units], next(iter(header.below[units:]), []))
 
 
 def _without_header(sample: list[str], form: TableForm) -> Layout:
-    """Guess the layout of a table that lacks the columns requested in `form`.
-
-    The error message can then list the columns that the table does have.
-    """
+    """Guess the layout of a table that lacks the columns in `form`, so that the error can list its columns."""
     header = _best(sample, TableForm(form.separator))
     return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
 
@@ -178,7 +169,7 @@ def _best(sample: list[str], form: TableForm) -> _Header | None:
         if best is not None and header.names == best.names:
             break  # the header is repeated here, so the rows in between are data
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
-            continue  # this candidate's separator is just a character inside a cell
+            continue  # the competing separator is just a character inside a cell
         if header.fits_all and (header.fitting or best is None or form.literal_names):
             best = header
             if not _may_be_title(header):
@@ -195,18 +186,12 @@ def _may_be_title(header: _Header) -> bool:
 
 
 def _could_be_data(row: list[str]) -> bool:
-    """Return whether a row has several non-empty cells and is not a `#` comment.
-
-    A first cell that is just `#` is the name of a column of row numbers, not a comment.
-    """
+    """Return whether a row has several non-empty cells and is not a comment. A lone `#` is a column name."""
     return sum(map(bool, row)) > 1 and (row[0] == "#" or not row[0].startswith("#"))
 
 
 def _headers(sample: list[str], form: TableForm) -> Iterator[_Header]:
-    """Yield each row that could be the header.
-
-    Such a row contains all columns named in `form`, and has only title lines above it.
-    """
+    """Yield each possible header: a row that has all columns named in `form`, and only title lines above it."""
     above: list[list[str]] = []  # the earlier rows with several cells, which could be data
     is_first, first_match = True, None
     for at, line in enumerate(sample):
@@ -241,10 +226,9 @@ def _has_columns(names: list[str], form: TableForm) -> bool:
 
 
 def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool) -> bool:
-    """Return whether the rows `above` are clearly title lines that precede the candidate `header`.
+    """Return whether the rows `above` the candidate `header` are clearly title lines.
 
-    The test is strict, because a data row of words can look like a header. Choosing that row would drop the data above
-    it.
+    The test is strict, because mistaking a data row for the header would drop all data above that row.
     """
     names, values = header.names, header.first_values
     if header.has_values or any(map(NO_READING.fullmatch, names)):
@@ -307,10 +291,7 @@ def _has_units(row: list[str], header: _Header, form: TableForm) -> bool:
 
 
 def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values: list[str]) -> bool:
-    """Return whether `row` contains units rather than data. `time` is the text in its time columns.
-
-    Return False for a data row that merely lacks its time. Such a row is refused later.
-    """
+    """Return whether `row` contains units, not data. `time` is the text of its time cells, which may be empty."""
     if _VALUE.fullmatch(time.strip()) or re.search(
         r"\d\d", re.sub(r"[+\u2212-]\d\d?:?\d\d\b|(UTC|GMT) ?.[\d:]+|8601|1970|24 ?h", "", time)
     ):

@@ -21,12 +21,10 @@ _ZEROS: Final = re.compile(rb"\0+")
 class Lines:
     """Iterates over the lines of `source`, without line ends or a byte-order mark.
 
-    `number` is the number of the line most recently returned. Only one chunk and at most one more line are held in
-    memory. Raises InvalidRequest if the source is not text, or if a line is longer than `LINE_BYTES`.
+    `number` is the current line number. Raises InvalidRequest for binary input or a line longer than `LINE_BYTES`.
 
-    After a power cut, a file may contain zero bytes in place of the data that was being written. These bytes and the
-    text before them on the same line are skipped, and `warn` is called. If the file is still being written (`growing`),
-    an unterminated last line is not returned.
+    A power cut can leave zero bytes in a file. A line is skipped up to its last zero byte, with a call to `warn`. If
+    `growing` is true, the file is still being written, so an unterminated last line is not returned.
     """
 
     def __init__(self, source: BinaryIO, warn: Callable[[str], None], *, growing: bool = False) -> None:
@@ -70,7 +68,7 @@ class Lines:
         return line
 
     def ahead(self, count: int) -> Iterator[list[bytes]]:
-        """Peek at up to `count` lines. Yield the lines buffered so far, and again after each read of the source."""
+        """Peek at the next `count` lines. Yield the list of lines available so far, again after each read."""
         while True:
             yield [line.rpartition(b"\0")[2] for line in islice(self._ready, count)]
             if self._ended or len(self._ready) >= count or len(self._rest) > LINE_BYTES:
@@ -90,7 +88,7 @@ class Lines:
             )
 
     def has_more(self) -> bool:
-        """Return whether a non-blank line is buffered. Always return True after reading with `pieces()` begins."""
+        """Return whether a non-blank line is buffered. Once `pieces()` is in use, always return True."""
         return self._in_pieces or any(line.strip() for line in self._ready)
 
     def beginning(self, most: int = LINE_BYTES) -> bytes:

@@ -16,9 +16,9 @@ WARNINGS: Final = 100
 class Record(NamedTuple):
     """An event to import, and the number of the line on which it begins.
 
-    Two fields serve to recognise rows that earlier releases imported:
+    Two fields serve to reproduce the event ids of earlier releases, where each id depended on all rows before it:
 
-    - `is_units` marks a row of units. It is no longer stored, but the ids of later events still depend on it.
+    - `is_units` marks a row of units, which those releases stored as an event. It is no longer stored.
     - `misread` is the event as those releases stored it, if they parsed its time incorrectly.
     """
 
@@ -50,7 +50,7 @@ class Report:
             self._add(f"and {self._more} more warnings")
 
     def summary(self) -> str:
-        """Return a clause for the import's summary that counts the cells without a reading, or "" if none."""
+        """Return a phrase that reports how many cells had no reading, or "" if there were none."""
         count = self.no_readings.total()
         columns = ", ".join(f"{cells} in {shown(name)}" for name, cells in self.no_readings.items())
         return (

@@ -27,10 +27,7 @@ class TimedRow(NamedTuple):
 
     @property
     def since_epoch(self) -> timedelta:
-        """The time since 1970, for comparing rows.
-
-        Comparing `when` directly would be wrong, because Python compares datetimes of one zone by wall-clock time.
-        """
+        """The time since 1970. Compare rows by this value, because comparing `when` ignores clock changes."""
         return self.when - EPOCH
 
     @property
@@ -51,10 +48,7 @@ class _Before(NamedTuple):
 
 
 def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
-    """Yield the rows with ambiguous local times resolved.
-
-    Raises InvalidRequest if the order of the rows does not settle an ambiguity.
-    """
+    """Yield the rows, resolving ambiguous local times by row order. Raises InvalidRequest if that is impossible."""
     held: list[TimedRow] = []
     before: _Before | None = None
     for row in rows:
@@ -123,8 +117,8 @@ def _is_clock_change(
 ) -> bool:
     """Return whether the jump in local time at index `turn` is the clock change, not two misordered rows.
 
-    A small jump implies that almost an hour passed between the two rows. It therefore counts as the clock change only
-    if the other rows are similarly far apart.
+    If 02:30 is followed by 02:29, a clock change would mean a gap of 59 minutes. A gap of over half an hour is accepted
+    only if the other rows are similarly far apart.
     """
     pause = abs(rows[turn].since_epoch - rows[turn - 1].since_epoch)
     times = [row.since_epoch for row in rows]

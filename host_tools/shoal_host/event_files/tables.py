@@ -1,7 +1,7 @@
 """Reads events from a CSV or TSV table with column names.
 
-By default a cell is stored as text, without surrounding white space, because a number cannot be distinguished from an
-article code or a telephone number. Only the columns that the caller names are parsed as numbers, times or event types.
+Cells are stored as stripped text, because digits may be an article code or a telephone number. Only the columns that
+the caller names are parsed as numbers, times or event types.
 """
 
 from __future__ import annotations
@@ -134,10 +134,9 @@ def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
 
 
 def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[list[str]]) -> Iterator[_Row]:
-    """Yield the data rows, skipping repeated headings and rows that were cut short.
+    """Yield the data rows, skipping repeated headings and truncated rows.
 
-    A row with too few cells is skipped only if it is the last row or is next to zero bytes from a power cut. Any other
-    short row is yielded, and is refused later.
+    A row with too few cells counts as truncated only at the end of the file, or next to zero bytes from a power cut.
     """
     short = None
     for row in rows:
@@ -207,8 +206,7 @@ class _Table:
             at for pattern in form.number_columns for at in self._places(pattern, wildcards=True)
         }
         self._data = [at for at in range(len(self.names)) if at != self._type and at not in self.times]
-        # Name each field with the caller's spelling of its column. Files whose headers differ only in letter case then
-        # produce identical events.
+        # Name each field as the caller spelled its column, so that the letter case of the header does not matter.
         spelled = {self._places(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
         self._keys = [_encode(name) + b":" for name in self._fields]
@@ -219,10 +217,7 @@ class _Table:
             )
 
     def event(self, row: _Row) -> tuple[NewEvent, datetime]:
-        """Return a row's event and its time. Raises InvalidRequest.
-
-        If the table has no time column, the time is `EPOCH`.
-        """
+        """Return a row's event and its time (`EPOCH` if there is no time column). Raises InvalidRequest."""
         line, cells = row.line, fitted(row.cells, self.names)
         if row.undecodable:
             raise _BadCell(
@@ -292,10 +287,7 @@ class _Table:
             ) from error
 
     def _time_places(self, time_format: str | None, first_row: list[str]) -> list[int]:
-        """Return the indexes of the time columns.
-
-        If the caller named only the date column or only the time-of-day column, the other column is added.
-        """
+        """Return the indexes of the time columns, adding a date or time-of-day column that the caller omitted."""
         named = list(dict.fromkeys(self._places(name)[0] for name in self._form.time_columns))
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
@@ -313,7 +305,7 @@ class _Table:
         return clocks + dates if hour.start() == 0 else dates + clocks
 
     def _check_time_is_whole(self, time_format: str | None, first_row: list[str]) -> None:
-        """Raise InvalidRequest if the time of day, or AM/PM, seems to be in a column that is not a time column."""
+        """Raise InvalidRequest if a column that is not parsed as time seems to hold the time of day or AM/PM."""
         cells = dict(enumerate(first_row[: len(self.names)]))
         time = " ".join(cells.pop(at, "") for at in self.times)
         is_date = (

@@ -21,10 +21,7 @@ UNIX_UNITS: Final = {"seconds": 1, "milliseconds": 10**3, "microseconds": 10**6,
 """Maps each unit of Unix time to the number of such units in a second."""
 
 _UNIX_SECONDS: Final = range(10**8, 10**10)
-"""The accepted Unix times in seconds, from 1973 to 2286.
-
-A number falls in this range under at most one unit (such as seconds or milliseconds), so a wrong unit is detected.
-"""
+"""The accepted Unix times in seconds (1973 to 2286). A time given in the wrong unit falls outside this range."""
 _UNIX_TIME: Final = re.compile(r"[0-9]{1,20}([.,][0-9]{1,9})?")
 _ISO_TIME: Final = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d.*", re.ASCII)
 _END_OF_DAY: Final = re.compile(r"(?<=[ T])24(?=:00(:00)?(?![:.\d]))")
@@ -68,10 +65,7 @@ _HOURS: Final[dict[str, tuple[float, ...]]] = {
     "BST": (1, 6),
     "IST": (1, 2, 5.5),
 }
-"""Maps each time zone abbreviation to its possible UTC offsets, in hours.
-
-An abbreviation that is not listed is accepted if the time zone given by the caller uses it.
-"""
+"""Maps common time zone abbreviations to their possible UTC offsets, in hours."""
 _OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:]|\.\d)"
 _ZONE: Final = re.compile(
     rf"\s*\(?(?:(?:UTC|GMT)? ?{_OFFSET}(?: \(?[A-Z]{{3,5}}\b)?|(?<![A-Z])(?P<name>[A-Z]{{1,5}})\b)\)?",
@@ -109,8 +103,7 @@ def checked_format(form: str) -> str:
     if "%" not in form:
         raise ValueError(f"is neither a format such as '%d.%m.%Y %H:%M' nor one of {', '.join(UNIX_UNITS)}")
     form = re.sub(r"%-?(.)", lambda found: _SHORTHANDS.get(f"%{found[1]}", f"%{found[1]}"), form)
-    # Remove the zone from the format, because strptime parses a zone's name but then ignores it. The zone is extracted
-    # from each cell separately.
+    # Remove the zone from the format, because strptime ignores zone names. Each cell's zone is parsed separately.
     whole, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
     evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
     try:
@@ -172,9 +165,9 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
 
 
 def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime | None:
-    """Parse `text` as earlier releases did. Return None if they failed or cannot have misread it.
+    """Return the possibly wrong time that earlier releases parsed from `text`, or None if there is no such time.
 
-    Those releases passed the user's format directly to strptime, which ignores zone names and splits digits greedily.
+    Those releases used plain strptime, which ignores zone names and splits digits greedily.
     """
     if zone is None and "%z" not in typed_format:
         return None
@@ -202,10 +195,7 @@ def _fitting_unit(text: str) -> str | None:
 
 
 def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
-    """Parse `text`, and return (time, zone match).
-
-    The match locates a time zone that had to be cut out of `text` before parsing. It is None if nothing was cut out.
-    """
+    """Parse `text`. Return the time, and the match of any zone that had to be cut out of `text` (or None)."""
     bare = form and form.removesuffix("%z")
     if (when := _parsed(text, bare)) is not None:
         return when, None
@@ -243,8 +233,7 @@ def _parsed(text: str, form: str | None) -> datetime | None:
 def _with_all_digits(text: str, form: str) -> str | None:
     """Return `text` with leading zeros restored in its time of day, so that 45 becomes 0045 for `%H%M`.
 
-    Without the zeros, strptime would have to guess where each number ends. Return None if the text does not match the
-    format. Raises ValueError if digits are missing elsewhere.
+    Return None if `text` does not match `form`. Raises ValueError if missing digits make the time ambiguous.
     """
     runs = _ADJACENT.findall(form)
     if not runs:
@@ -265,10 +254,7 @@ def _with_all_digits(text: str, form: str) -> str | None:
 
 @cache
 def _digit_runs(form: str) -> re.Pattern[str]:
-    """Return a regex that matches times in the format `form`.
-
-    The regex has one group for each run of adjacent numeric directives, such as `%H%M`.
-    """
+    """Return a regex for the time format `form`, with a group for each run of numeric directives like `%H%M`."""
 
     def pattern(part: str) -> str:
         if _ADJACENT.fullmatch(part):
@@ -322,9 +308,9 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
 
 
 def _agreed(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
-    """Resolve the zone abbreviation `name` to one of its possible UTC offsets, `meanings`.
+    """Return the UTC offset that the zone abbreviation `name` stands for, chosen from `meanings`.
 
-    If `zone` is given, only its offsets at the time `when` qualify. Raises ValueError unless exactly one remains.
+    If `zone` is given, the offset must be valid in that zone at `when`. Raises ValueError unless exactly one fits.
     """
     if zone is not None and meanings:
         meanings = [offset for offset in meanings if offset in _offsets(when, zone)]
@@ -345,8 +331,5 @@ def _offset(named: re.Match[str]) -> timedelta:
 
 
 def _offsets(when: datetime, zone: tzinfo) -> tuple[timedelta, timedelta]:
-    """Return the zone's UTC offsets before and after a clock change at the local time `when`.
-
-    The two offsets are equal unless `when` is in a repeated or skipped hour.
-    """
+    """Return the zone's earlier and later UTC offset at `when`. They differ only in a repeated or skipped hour."""
     return zone.utcoffset(when) or timedelta(), zone.utcoffset(when.replace(fold=1)) or timedelta()

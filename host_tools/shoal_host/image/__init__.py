@@ -1,4 +1,1 @@
-"""Builds and inspects SD card images and update bundles.
-
-This package also manages the keys that sign bundles. The input files of an image are in `nerves-like-image/`.
-"""
+"""Builds SD card images from `nerves-like-image/`, makes and inspects update bundles, and manages signing keys."""

@@ -25,10 +25,7 @@ _U_BOOT_ENVIRONMENT_BYTES: Final = 0x4000
 
 
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:
-    """Create the directories `bootloader`, `boot` and `root` in `output`.
-
-    Also write `components.json`, which lists the packages that supplied the files.
-    """
+    """Create `bootloader/`, `boot/`, `root/` and the package list `components.json` in `output`."""
     tree, root = debian / "tree", output / "root"
     used = _bootloader(board, tree, output / "bootloader") + _root(board, tree, root)
     _kernel(board, tree, output / "boot")
@@ -46,10 +43,7 @@ def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path
 
 
 def compile_python(root: Path, *paths: Path) -> None:
-    """Compile the Python modules under `paths` to bytecode. Raises Failure.
-
-    A board's root file system is read-only, so the board would otherwise recompile them at every start.
-    """
+    """Precompile the modules under `paths`, since a board's read-only root cannot cache bytecode. Raises Failure."""
     python: tuple[str, ...] = (sys.executable,)
     if not sys.version.startswith(f"{recipe().python}."):  # bytecode depends on the Python version
         python = ("qemu-aarch64", "-L", str(root), str(root / "usr/bin/python3"))
@@ -79,10 +73,7 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
 
 
 def _unattended_environment(u_boot: bytes) -> bytes:
-    """Return U-Boot's built-in environment, changed so that serial input cannot interrupt the boot.
-
-    Otherwise a byte from a sensor on the serial port would stop the boot.
-    """
+    """Return U-Boot's built-in environment, changed so that a sensor on the serial port cannot stop the boot."""
     built_in = u_boot[u_boot.index(b"bootcmd=run ") :].partition(b"\0\0")[0].decode()
     variables = dict(entry.split("=", 1) for entry in built_in.split("\0"))
     return encode_environment(variables | {"bootdelay": "-2"}, _U_BOOT_ENVIRONMENT_BYTES)

@@ -115,8 +115,7 @@ def _make_squashfs(root: Path, output: Path, time_s: int) -> None:
         os.utime(path, (time_s, time_s), follow_symlinks=False)
         if not path.is_symlink() and path.is_dir():
             path.chmod(0o755)  # make the mode independent of the umask
-    # Disable SquashFS fragments. They pack small files together, so one changed file would change many blocks of an
-    # update.
+    # Disable SquashFS fragments: with them, changing one small file would change many blocks and enlarge the delta.
     options = (
         "-comp zstd -Xcompression-level 9 -no-fragments -no-exports -all-root -no-xattrs -no-hardlinks -quiet"
     )

@@ -22,17 +22,14 @@ def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:
 
 
 def make_bundle(image: Path, keys: Path, output: Path) -> None:
-    """Write the update bundle for `image`, signed with `keys`.
-
-    Raises Failure or OSError. Failure is also raised if the image does not trust `keys`.
-    """
+    """Write the bundle for `image`, signed with `keys`, which the image must trust. Raises Failure, OSError."""
     require("rauc", "mksquashfs")
     manifest = read_manifest(card_layout(), image)
     if not read_certificates(keys).trusted_by(manifest.keyring):
         raise Failure(
             f"{image} trusts {describe_keyring(manifest.keyring)}, so a board that runs it would refuse further "
             f"updates signed with {keys}. Use the same --keys for building and bundling. To move boards to other "
-            "keys, then use `shoal image sign` to re-sign the bundle with the keys that the boards trust now",
+            "keys, re-sign that bundle with `shoal image sign`, using the keys that the boards trust now",
             USAGE,
         )
     with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
@@ -93,8 +90,7 @@ def _pack(content: Path, release: Release | Bundle, keys: Path) -> Path:
     """Pack the images in the directory `content` into a signed bundle next to it, and return the bundle's path."""
     (content / "manifest.raucm").write_text(_manifest(release))
     bundle, signing = content.with_suffix(".raucb"), _signing_options(keys, content.parent)
-    # Disable compression: the images are already compressed, and a second pass would keep deltas from finding the
-    # unchanged data.
+    # Do not compress the images a second time, which would hide unchanged data from the delta algorithm.
     run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, bundle)
     return bundle
 

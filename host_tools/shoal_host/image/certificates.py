@@ -1,7 +1,8 @@
 """Creates and rotates the certificates with which updates are signed. This module does no I/O.
 
-A key is revoked by giving its issuer a new X.509 name. New images trust only the new name, which never certified the
-revoked key. The old name certifies the new name, so older images accept the new keys. See docs/design/firmware.md.
+To revoke a key, its issuer gets a new X.509 name. New images trust only that name, so they reject certificates issued
+under the old name. The old name cross-signs the new name, so older images accept the new keys. See
+docs/design/firmware.md.
 """
 
 from __future__ import annotations
@@ -20,10 +21,7 @@ from cryptography.x509.oid import NameOID
 Role = Literal["root", "intermediate", "release"]
 ROLES: Final[tuple[Role, ...]] = ("root", "intermediate", "release")
 CHAIN_LENGTH: Final = 64
-"""The maximum number of certificates kept in a chain.
-
-OpenSSL follows at most 100 certificates, and RAUC limits the size of a signature.
-"""
+"""The maximum length of a certificate chain. OpenSSL allows 100, and RAUC limits the size of a signature."""
 
 _DEVELOPMENT: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal development")
 _PRODUCTION: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal")
@@ -70,10 +68,7 @@ def first_certificates(keys: dict[Role, EllipticCurvePrivateKey], *, development
 def rotate_authorities(
     old: Certificates, old_root: EllipticCurvePrivateKey, keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    """Return certificates for a new intermediate key and a new release key.
-
-    `keys["root"]` is either `old_root` or a new root key that replaces it.
-    """
+    """Return certificates for new intermediate and release keys. `keys["root"]` is `old_root` or its successor."""
     return _below_root(_Identity(_load(old.root).subject, old_root), old.root_chain, keys)
 
 
@@ -100,8 +95,7 @@ def describe_keyring(keyring: str) -> str:
 def _below_root(
     issuer: _Identity, chain: tuple[str, ...], keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    # Give the root a new name, which new images will trust. That name has certified nothing yet, so no revoked key
-    # chains up to it.
+    # Give the root a new X.509 name. New images trust only this name, so they reject all earlier certificates.
     root = _identity(keys, "root", development=_DEVELOPMENT in issuer.name)
     root_chain = (_certify(root, issuer), *chain)[:CHAIN_LENGTH]
     return Certificates(_certify(root, root), *_signers(issuer, chain, keys), root_chain)
@@ -122,10 +116,7 @@ def _signers(
 
 
 def _identity(keys: dict[Role, EllipticCurvePrivateKey], role: Role, *, development: bool) -> _Identity:
-    """Pair the key for `role` with a new X.509 name.
-
-    The name is random, because a counter could repeat after a backup is restored.
-    """
+    """Pair the key for `role` with a random X.509 name. A counter could repeat after a backup is restored."""
     name = x509.NameAttribute(NameOID.COMMON_NAME, f"{role} {x509.random_serial_number() % 2**64:016x}")
     return _Identity(x509.Name([_DEVELOPMENT if development else _PRODUCTION, name]), keys[role])
 

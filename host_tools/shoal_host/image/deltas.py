@@ -64,7 +64,7 @@ def _versions() -> Path:
 def _find_base(bundle: Bundle, version: str) -> Path | None:
     """Return the cached build of `version` that the board most likely runs, or None if there is none.
 
-    If several builds have that version, prefer the most recent build whose contents differ from `bundle`.
+    The newest build is preferred, but a build that is identical to `bundle` comes last.
     """
     itself = None
     for entry in entries(_versions(), quote(bundle.compatible, safe="")):
@@ -96,8 +96,7 @@ def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
 def _window_offset(base: bytes, segment: bytes, position: int) -> int:
     """Return the offset of the window of `base` against which `segment` is diffed.
 
-    The window is centred on the old copy of `segment`. Added files may have shifted that copy away from `position`, so
-    `base` is searched for samples of `segment`.
+    The segment's data may have moved between versions, so the window is centred where samples of it occur in `base`.
     """
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):

@@ -14,10 +14,7 @@ _PACKAGE_FIELDS = r"${Package} ${Version} ${Architecture}\n"
 
 
 def unpack_debian(recipe: Recipe, directory: Path) -> None:
-    """Download the recipe's Debian packages, and unpack them into `directory/tree`.
-
-    Each package's name, version and file list are written to `directory/packages`.
-    """
+    """Unpack the recipe's Debian packages into `directory/tree`, and list their files in `directory/packages`."""
     (directory / "packages").mkdir()
     describe = (
         'for deb in "$1"/var/cache/apt/archives/*.deb; do '

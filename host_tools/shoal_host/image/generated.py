@@ -14,10 +14,7 @@ FILLED_PARTITIONS: Final = ("bootloader", "boot-a", "root-a")
 
 
 def genimage_config(layout: Layout) -> str:
-    """Return the genimage.cfg that builds `card.img`.
-
-    genimage reads the contents of each raw block and each non-empty partition from a file `NAME.img`.
-    """
+    """Return the genimage.cfg that builds `card.img` from one file `NAME.img` per raw block or non-empty partition."""
     lines = ["image card.img {", f"  size = {layout.size}", "  hdimage {", f"    align = {ERASE_BLOCK}"]
     lines += [f"    extended-partition = {EXTENDED_PARTITION}", "  }"]
     for name, area in layout.areas.items():

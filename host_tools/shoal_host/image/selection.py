@@ -53,7 +53,7 @@ def module_files(tree: Path, names: Iterable[str]) -> list[Path]:
     """Return the files of the named kernel modules and their dependencies, in load order."""
     options = ("--dirname", tree, "--set-version", kernel_version(tree), "--config", os.devnull)
     lines = run("modprobe", *options, "--show-depends", "--all", *names).splitlines()
-    # Drop everything after ".ko": modprobe may append module parameters from the build machine's kernel command line.
+    # Drop everything after ".ko": modprobe may append module parameters from the build machine.
     files = (
         line.removeprefix("insmod ").rpartition(".ko")[0] for line in lines if line.startswith("insmod ")
     )

@@ -23,10 +23,7 @@ _LINKS: Final = {
     "etc/resolv.conf": "/run/shoal/resolv.conf",
     "var/run": "/run",
 }
-"""Maps each symlink to its target.
-
-The root file system is read-only, so files that differ between boards are kept in RAM and linked from here.
-"""
+"""Maps each symlink to its target. Board-specific files live in RAM, because the root file system is read-only."""
 
 
 def add_system_files(root: Path, release: Release, modules: Iterable[str]) -> None:
@@ -62,7 +59,7 @@ def add_file(root: Path, name: str | Path, content: bytes, *, executable: bool =
 def _vacate(root: Path, name: str | Path) -> Path:
     """Remove whatever exists at `name` in `root`, and return the path.
 
-    Overwriting a file in place could follow a link, and so modify the build cache or a file of the build machine.
+    The existing file may be a link into the build cache or the build machine, so it must not be overwritten in place.
     """
     path = root / name
     if not path.parent.resolve().is_relative_to(root.resolve()):

@@ -1,4 +1,4 @@
-"""Makes the lab's HTTP requests to nodes, and records each request as an operation in the history."""
+"""Makes the lab's HTTP requests to nodes, and records each request and its outcome for later checking."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ def content_of(event_type: str, data: Any) -> str:
 
 
 def name_of(client: str, number: int) -> str:
-    """Return the name that identifies an event in the history. Clients also use it as the event id."""
+    """Return the name that identifies an event in the recorded operations. Clients also use it as the event id."""
     return f"{client}-{number}"
 
 
 def placed_event(event: dict[str, Any]) -> Placed:
-    """Convert an event from an HTTP response to the `Placed` form that the history uses."""
+    """Convert an event from an HTTP response to a `Placed`, the form in which the lab records events."""
     name, data = event["event_id"], event["data"]
     # If the store generated the event id, derive the event's name from its data instead.
     if not name.startswith("client-") and "client" in data:
@@ -60,7 +60,7 @@ class Caller:
 
 
 class Call:
-    """One client operation, from its invocation until it is recorded in the history."""
+    """One client operation, from its invocation until its outcome is recorded."""
 
     def __init__(self, caller: Caller, kind: Kind, **fields: Any) -> None:
         self._session = caller.session
@@ -86,7 +86,7 @@ class Call:
             raise
 
     def end(self, outcome: Outcome, **fields: Any) -> None:
-        """Record the operation in the history, with the given outcome."""
+        """Record that the operation ended with `outcome`."""
         completed_us = self._recorder.now_us()
         operation = Operation(
             number=self._number,

@@ -185,10 +185,7 @@ class LabCluster:
         await self._session.close()
 
     async def start_all(self) -> None:
-        """Start the nodes that are down, and wait until the cluster is ready. Raises Unavailable.
-
-        The cluster is ready when it has a leader and every node lists its stores.
-        """
+        """Start stopped nodes, and wait until there is a leader and all nodes list their stores. Raises Unavailable."""
         for node in self.nodes:
             if not node.running:
                 await node.start()

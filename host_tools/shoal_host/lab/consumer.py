@@ -1,7 +1,4 @@
-"""The lab's consumers, which share one subscription to all events.
-
-They acknowledge most events, and leave the rest to be redelivered.
-"""
+"""The lab's consumers. They share one subscription, and leave some events unacknowledged to test redelivery."""
 
 from __future__ import annotations
 

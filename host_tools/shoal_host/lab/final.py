@@ -38,10 +38,7 @@ def digest(events: Sequence[Placed]) -> str:
 
 
 async def _converge(nodes: Sequence[LabNode]) -> list[str]:
-    """Wait until all nodes report the same head position, and return [].
-
-    On a timeout, return a list with one violation message, because the nodes must converge once faults are healed.
-    """
+    """Wait until all nodes report the same head position. Return [], or a list of one message on a timeout."""
     heads: list[int | None] = []
     try:
         async with asyncio.timeout(CONVERGE_S):

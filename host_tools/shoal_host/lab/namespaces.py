@@ -1,10 +1,8 @@
 """Uses iproute2 to create and remove a network namespace per node and a bridge between them. Needs root.
 
-To cut a link, a node is given a wrong MAC address for its peer (ip-neighbour(8)). That drops packets silently, in one
-direction only, and needs no kernel module. A delay needs `netem` (tc-netem(8)).
-
-The names of all namespaces and links contain the process id of the lab run that created them. A run that is killed
-leaves them behind. The next run removes any whose process no longer exists.
+To cut a link in one direction, a node is given a wrong MAC address for its peer (ip-neighbour(8)), which needs no
+kernel module. A delay needs `netem` (tc-netem(8)). Namespaces and links are named after the lab's process id, so that
+the next run can find and remove the leftovers of a killed run.
 """
 
 from __future__ import annotations
@@ -99,10 +97,7 @@ class Namespaces:
 
 
 async def why_not(*, delays: bool) -> str:
-    """Return the reason why this process cannot create network namespaces, or "" if it can.
-
-    If `delays` is true, also check that the kernel can delay packets.
-    """
+    """Return why this process cannot create namespaces (or, with `delays`, delay packets), or "" if it can."""
     if os.geteuid() != 0:
         return "namespaces need root"
     if shutil.which("ip") is None or shutil.which("tc") is None:

@@ -1,4 +1,4 @@
-"""Records the history of a run in memory and in a JSON Lines file for `shoal lab --check`."""
+"""Records a run's operations and faults in memory, and in a JSON Lines file for `shoal lab --check`."""
 
 from __future__ import annotations
 
@@ -61,10 +61,7 @@ Line = Began | OperationRecord | FaultRecord | Kept | Found
 
 
 class Recorder:
-    """Records a run's history in memory and in a file. Use it as a context manager.
-
-    Timestamps count from the creation of the recorder.
-    """
+    """A context manager that records a run's operations and faults in memory and in the file `path`."""
 
     def __init__(self, path: Path, *, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
         self._path = path
@@ -95,7 +92,7 @@ class Recorder:
 
 
 def read_lines(path: Path) -> list[Line]:
-    """Read a history file. Raises ConfigError if a line is not a valid history record."""
+    """Read a file that `Recorder` wrote. Raises ConfigError if a line is not valid."""
     lines: list[Line] = []
     decode = msgspec.json.Decoder[Any](Line).decode
     with path.open("rb") as file:

@@ -1,4 +1,4 @@
-"""Builds a run's report from its history, without I/O: operations per fault, outages and violations."""
+"""Builds a report from a run's recorded operations and faults. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -114,10 +114,7 @@ def _count(sorted_us: Sequence[int], begin_us: int, end_us: int) -> int:
 
 
 def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
-    """Return a message for each fault during which no operation ran, or none succeeded.
-
-    The run proves nothing about such a fault.
-    """
+    """Return a message for each fault that the run failed to test, for example because no append succeeded."""
     found = []
     for row in rows:
         if row.times == 0:

@@ -65,7 +65,7 @@ async def run(plan_: Plan, log: Callable[[str], None]) -> Report:
             try:
                 await _run_episodes(cluster, plan_, episodes, recorder, log)
                 elections = await cluster.term() - first_term
-                log("all nodes are killed and started again, then their events are compared")
+                log("killing and restarting all nodes, then comparing their events")
                 await _restart_all(cluster)
                 await _record_final_state(cluster, plan_, recorder)
             except Unavailable as error:  # a node that fails to recover is reported as a violation
@@ -81,10 +81,7 @@ async def _run_episodes(
     recorder: Recorder,
     log: Callable[[str], None],
 ) -> None:
-    """Run all fault episodes under load.
-
-    An episode that starts late is not shortened, so it delays the following episodes.
-    """
+    """Run the fault episodes one after another under load. A late episode still gets its full length."""
     injector = Injector(cluster, lambda what: log(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
     async with Workload(plan_.clients, plan_.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
@@ -151,10 +148,7 @@ async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
 
 
 async def _without_unsupported_faults(plan_: Plan, log: Callable[[str], None]) -> Plan:
-    """Return the plan without delay faults if it uses namespaces and the kernel lacks `netem`.
-
-    Delay faults that the user requested explicitly are kept.
-    """
+    """Drop delay faults from a plan that uses namespaces if `netem` is missing, unless the user requested them."""
     if plan_.network != "namespaces" or plan_.kinds_requested or "delay" not in plan_.kinds:
         return plan_
     if await namespaces.why_not(delays=False) or not await namespaces.why_not(delays=True):

@@ -62,10 +62,7 @@ class Episode(msgspec.Struct, frozen=True):
 
 
 def choose_kinds(wanted: Sequence[str], nodes: int) -> tuple[Kind, ...]:
-    """Return the `wanted` kinds of fault, or all that apply to `nodes` nodes if none are wanted.
-
-    Raises ConfigError.
-    """
+    """Validate the fault kinds in `wanted`. If it is empty, return all possible kinds. Raises ConfigError."""
     possible = [kind for kind in KINDS if nodes > 1 or kind not in BETWEEN_NODES]
     for kind in wanted:
         if kind not in KINDS:

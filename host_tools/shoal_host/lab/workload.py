@@ -1,8 +1,4 @@
-"""Clients that append and read over HTTP, at any node, and record what they did and saw.
-
-There are no hidden retries. If an append with an unknown outcome is sent again with the same event ids, it is
-recorded as another operation.
-"""
+"""Clients that append and read over HTTP at any node, and record every request, including each retry."""
 
 from __future__ import annotations
 

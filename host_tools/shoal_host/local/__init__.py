@@ -1,4 +1,1 @@
-"""Runs nodes, clusters and agents as child processes, for `shoal up`, the lab and the benchmark.
-
-This package also inspects the data directories of local nodes.
-"""
+"""Runs nodes, clusters and agents as child processes, and inspects the data directories of local nodes."""

@@ -1,7 +1,6 @@
 """Runs the board agent next to a node that `shoal up` started, and prints the agent's readings.
 
-A running node starts to require tokens as soon as its first token is created. This module then creates a token of its
-own, so that the agent can keep appending readings and `shoal up` can keep printing them.
+If the node starts to require tokens while it runs, this module creates a token for the agent and for itself.
 """
 
 from __future__ import annotations
@@ -45,10 +44,7 @@ class LocalAgent:
         )
 
     async def supervise(self) -> None:
-        """Wait for the agent to exit, and report the exit.
-
-        If the node has started to require a token, restart the agent with a token instead.
-        """
+        """Wait for the agent to exit. Restart it if the node now requires a token, and otherwise report the exit."""
         while self._child is not None:
             code = await self._child.ended()
             if not await _renewed(self._node, self._used_token):

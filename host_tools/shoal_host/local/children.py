@@ -22,10 +22,7 @@ _LINE_BYTES: Final = 64 * 1024
 
 
 async def spawn(*command: str, stdout: int = DEVNULL, stderr: int = PIPE, **options: Any) -> Process:
-    """Start a child process that exits when its parent does.
-
-    The child runs in its own session, so Ctrl-C does not reach it.
-    """
+    """Start a child process that exits with its parent. It runs in its own session, so Ctrl-C does not reach it."""
     wrapper = (sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid()))
     return await asyncio.create_subprocess_exec(
         *wrapper, *command, stdin=DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True, **options

@@ -43,10 +43,7 @@ class LocalCluster:
         self.nodes: dict[int, LocalNode] = {}
 
     async def start(self) -> None:
-        """Start the nodes concurrently, since they need a quorum, and wait until all are ready.
-
-        Raises Died or Unavailable.
-        """
+        """Start all nodes concurrently, and wait until they are ready. Raises Died or Unavailable."""
         numbers = range(len(self.places))
         starting = [asyncio.create_task(self._start(number)) for number in numbers]
         try:
@@ -63,10 +60,7 @@ class LocalCluster:
         return _leader_id(await self._infos())
 
     async def until_led(self) -> str:
-        """Wait until there is a leader and every node lists its stores, and return the leader's id.
-
-        Raises Unavailable.
-        """
+        """Return the leader's id once there is a leader and every node lists its stores. Raises Unavailable."""
         try:
             return await asyncio.wait_for(poll(self._leader_when_ready, _POLL_S), READY_S)
         except TimeoutError:
@@ -107,10 +101,7 @@ class LocalCluster:
         await self.nodes[number].child.ended()
 
     async def restart(self, number: int) -> None:
-        """Start a node that is down. Raises ShoalError.
-
-        This does not wait for the node to become ready, since there may be no quorum.
-        """
+        """Start a stopped node. Do not wait until it is ready, since there may be no quorum. Raises ShoalError."""
         await self._start(number, wait_ready=False)
 
     async def _start(self, number: int, *, wait_ready: bool = True) -> None:
@@ -134,10 +125,7 @@ class LocalCluster:
 
 
 def leader_index(infos: Sequence[dict[str, Any] | None]) -> int | None:
-    """Return the index of the leader's `/v1/info` response in `infos`, or None if there is no leader.
-
-    If several nodes claim to be the leader, the node with the highest term is chosen.
-    """
+    """Return the index in `infos` of the leader with the highest term, or None if no node claims to lead."""
     nodes = {number: info["node"] for number, info in enumerate(infos) if info}
     leaders = [(node["term"], number) for number, node in nodes.items() if node["role"] == "leader"]
     return max(leaders)[1] if leaders else None

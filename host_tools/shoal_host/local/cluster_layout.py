@@ -44,10 +44,7 @@ def shoald_options(place: Place, places: Sequence[Place]) -> list[str]:
 
 
 def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """Return the `shoald` options that make the node `place` a cluster member. `places` lists all members.
-
-    If `places` has only one entry, the node runs standalone.
-    """
+    """Return the `shoald` options for the member `place` of the cluster `places`. A lone node runs standalone."""
     options = ["--node-id", place.node_id]
     if len(places) == 1:
         return options
@@ -62,10 +59,9 @@ def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
 
 
 def places_in(data_dir: Path, listen: str, count: int) -> list[Place]:
-    """Lay out nodes n1, n2, ... below one directory, on consecutive ports that start at the port of `listen`.
+    """Lay out nodes n1, n2, ... below `data_dir`, on consecutive ports from that of `listen`. Raises ConfigError.
 
-    Each node's peer port is its client port plus 100. The layout is deterministic, so the member addresses that a
-    cluster has stored stay valid across runs. Raises ConfigError.
+    Each peer port is the client port plus 100. The ports must not vary between runs, because the cluster stores them.
     """
     host, port = split_address(listen)
     if port + _PEERS_ABOVE + count > 65_535:
@@ -126,10 +122,9 @@ def issue_identities(directory: Path, node_ids: Sequence[str]) -> dict[str, Path
 
 
 def free_ports(count: int) -> list[int]:
-    """Return `count` distinct loopback ports that are currently free.
+    """Return `count` distinct free loopback ports.
 
-    The ports are below the kernel's ephemeral range, so an outgoing connection cannot take a node's port while the node
-    is down.
+    They are below the ephemeral range, so that no outgoing connection can take the port of a stopped node.
     """
     found: list[int] = []
     while len(found) < count:

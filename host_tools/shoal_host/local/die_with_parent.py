@@ -1,8 +1,6 @@
 """Runs a program that exits when its parent exits: `die_with_parent.py PARENT_PID PROGRAM ARGUMENTS...`.
 
-Local nodes are started through this wrapper, so that killing `shoal up` leaves no node running. The process id
-stays the same. It needs Linux (PR_SET_PDEATHSIG of prctl(2), which survives execve(2)); on other systems the
-program simply runs.
+It uses Linux's PR_SET_PDEATHSIG (prctl(2)), which survives execve(2). On other systems the program simply runs.
 """
 
 from __future__ import annotations

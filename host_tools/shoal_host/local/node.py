@@ -64,10 +64,7 @@ class Died(Failure):
 
 
 def require_free(listen: str, choose: str = "--listen {}") -> None:
-    """Raise ConfigError if the address `listen` cannot be bound.
-
-    The message suggests another address, which it inserts into the format string `choose`.
-    """
+    """Raise ConfigError if `listen` cannot be bound. `choose` is a format string for suggesting another address."""
     try:
         host, port = split_address(listen)
     except ValueError as error:
@@ -114,10 +111,7 @@ async def start_node(
     options: Sequence[str] = (),
     wait_ready: bool = True,
 ) -> LocalNode:
-    """Start `shoald` and wait until it is ready, or only until it responds if `wait_ready` is false.
-
-    Raises Died or Unavailable.
-    """
+    """Start `shoald`, and wait until it responds and (if `wait_ready`) is ready. Raises Died or Unavailable."""
     await asyncio.to_thread(token.begin)
     child = await Child.start(name, shoald_arguments(data_dir, listen, options), on_output=on_output)
     url = url_of(listen)
@@ -136,10 +130,7 @@ async def start_node(
 
 
 async def _code_of_opening(data_dir: Path) -> int:
-    """Return the exit code for the error that kept `shoald` from opening `data_dir`.
-
-    The directory is opened again in this process to reproduce the exception.
-    """
+    """Reproduce the error that kept `shoald` from opening `data_dir`, and return that error's exit code."""
     from shoal.__main__ import read_config
     from shoal.node.node import Node
 

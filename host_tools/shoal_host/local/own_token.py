@@ -11,10 +11,7 @@ from shoal.security.tokens import TokenFile, check_sendable, find, make_token
 OWN_NAME: Final = "shoal up"
 _ROLE: Final = "append"
 _STREAMS: Final = ("board-*",)
-"""The streams that board agents write to.
-
-A wildcard is needed because the token is created before the node's name is known.
-"""
+"""The streams that board agents write to. The node's name is not yet known when the token is created."""
 
 
 class OwnToken:
@@ -36,10 +33,9 @@ class OwnToken:
         self._made: set[str] = set()
 
     def begin(self) -> None:
-        """Revoke any tokens left by an earlier run that was killed, and create a token if the node requires one.
+        """Revoke tokens that a killed earlier run left behind, and create a token if the node requires one.
 
-        The caller must be the only user of the data directory; otherwise this would revoke another run's token. Tokens
-        created by the current run are kept, because the agent keeps using its token when a node restarts.
+        No other run may be using the data directory, because its token would be revoked too.
         """
         for token in self._file.tokens():
             if token.name == self._name and token.id not in self._made:
@@ -47,10 +43,7 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Create a token if the node requires one and would not accept the current token.
-
-        A token that the user supplied is never replaced.
-        """
+        """Create a token if the node requires one and the current one is invalid. Never replace the user's token."""
         if self._given or not self._file.guards():
             return
         if self.text is not None and find(self._file.tokens(), self.text) is not None:

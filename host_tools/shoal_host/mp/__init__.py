@@ -1,4 +1,1 @@
-"""Flashes, provisions and updates microcontrollers.
-
-This is the logic of `shoal mp`. The code that runs on the devices is in `shoal_mp`.
-"""
+"""Implements `shoal mp`: flashing, provisioning and updating microcontrollers, which run `shoal_mp`."""

@@ -33,10 +33,7 @@ Let your program set the clock, as with ntptime.settime(), or use certificates t
 
 
 def needs_clock(ca: str) -> bool:
-    """Return whether a device must set its clock before it accepts the CA certificate `ca`.
-
-    An unset clock may show the year 2000, when the certificate may not be valid yet.
-    """
+    """Return whether the CA certificate `ca` may look not yet valid to a device whose clock was reset to 2000."""
     return load_der_x509_certificate(b64decode(ca)).not_valid_before_utc.year >= 2000
 
 
@@ -46,10 +43,7 @@ def has_loopback(urls: Sequence[str]) -> bool:
 
 
 def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
-    """Return the `given` URLs plus the URLs of all members except witnesses.
-
-    Loopback URLs are dropped unless there are no others.
-    """
+    """Return `given` plus the URLs of all non-witness members. Drop loopback URLs unless there are no others."""
     members = [member["url"] for member in view["members"] if member["role"] != "witness"]
     usable = [url for url in members if is_node_url(url) and (all_tls([url]) or not all_tls(given))]
     urls = tuple(dict.fromkeys(url.rstrip("/") for url in (*given, *usable)))

@@ -50,10 +50,7 @@ def compiler_bytecode_version() -> int:
 
 
 def library_files(*, compiled: bool) -> dict[str, bytes]:
-    """Map the name of each file of the client library to its contents.
-
-    Compiled files omit source file names and line numbers, to save space.
-    """
+    """Map each file name of the client library to its contents. Compiled files omit debug data to save space."""
     sources = sorted(_PACKAGE.glob("*.py"))
     if compiled:
         return {f"{path.stem}.mpy": compile_module(path, "-O3", "-s", "") for path in sources}
@@ -78,17 +75,14 @@ def initial_files(settings: Settings, program: Program) -> dict[str, bytes]:
 def deploy_to(
     files: DeviceFiles, settings: Settings, program: Program, step: Callable[[str], None], *, rename: bool
 ) -> str:
-    """Install the application in the idle slot, activate that slot, and return its name.
-
-    Raises Failure, OSError.
-    """
+    """Install the application in the idle slot, activate it, and return the slot's name. Raises Failure, OSError."""
     present = _identity(files)
     if present and present.name != settings.name and not rename:
         raise Failure(f"this device is {present.name}: add --rename to make it {settings.name}", CONFLICT)
     active, version = _confirmed(files)
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
-    _activate(files, active, version)  # cancel any trial update, which runs from the idle slot
+    _activate(files, active, version)  # stop any trial update, because its slot is overwritten next
     _fill(files, idle, program.application, step)
     _fill(files, _LIBRARY, program.library, step)
     if (main := files.read("main.py")) and main != MAIN:

@@ -50,10 +50,7 @@ def chip_of(firmware: bytes) -> Chip:
 
 
 def esptool_arguments(file: Path, chip: Chip, port: Path, *, erase: bool) -> list[str]:
-    """Return the esptool arguments that write `file` to the chip on `port`.
-
-    The arguments name the chip, so esptool refuses a different model. esptool verifies what it has written.
-    """
+    """Return the esptool arguments that write `file` via `port`. esptool refuses any chip other than `chip`."""
     connection = ["--chip", chip.name, "--port", str(port), "--baud", "460800"]
     return [
         *connection,

@@ -24,10 +24,7 @@ _DIRECTORY: Final = "log"
 
 
 class LoggedEvent(msgspec.Struct, frozen=True):
-    """An event from a device's log.
-
-    If `time_quality` is `unknown`, `time_ms` counts from a boot of the device instead of from 1970.
-    """
+    """An event from a device's log. `time_ms` is Unix time, or time since boot if `time_quality` is `unknown`."""
 
     seq: int
     time_ms: int

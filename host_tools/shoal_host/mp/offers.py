@@ -27,10 +27,7 @@ class Offer(msgspec.Struct, frozen=True):
 def publish_release(
     cluster: Target, directory: Path, files: Mapping[str, bytes], target: str, version: int | None
 ) -> Offer:
-    """Sign `files` with the key in `directory`, and upload them as a release. Raises ShoalError.
-
-    If `version` is None, the next unused version is chosen.
-    """
+    """Sign `files` and upload them as a release. `version` defaults to the next unused one. Raises ShoalError."""
     devices = [device for device in registered_devices(cluster) if device.target == target]
     if devices and not (directory / KEY_FILE).exists():
         raise Failure(

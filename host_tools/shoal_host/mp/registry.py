@@ -1,7 +1,4 @@
-"""Keeps the cluster's device registry in sync with the local settings files.
-
-All functions may raise ShoalError.
-"""
+"""Keeps the cluster's device registry in sync with the local settings files. Functions may raise ShoalError."""
 
 from __future__ import annotations
 
@@ -38,8 +35,8 @@ def present_or_new_settings(target: Target, directory: Path, name: str) -> Setti
     """Return the device's saved settings. If there are none, return new, unsaved settings with a fresh key."""
     if settings_path(directory, name).exists():
         return load_settings(directory, name)
-    # Do not generate a key for a device that is already registered. A cluster restored from a backup would accept the
-    # new key, which would lock out the device that still uses the old key.
+    # Do not generate a key for a registered device. Backups contain no keys, so a restored cluster would accept the new
+    # key and lock the real device out.
     if any(device.name == name for device in registered_devices(target)):
         raise _other_key(directory, name)
     ota_key = release_key(directory).public_key().public_bytes_raw().hex()
@@ -73,7 +70,7 @@ def rotate_key(target: Target, directory: Path, name: str) -> None:
 
 
 def revoke_key(target: Target, directory: Path, name: str) -> None:
-    """Remove a device from the cluster's registry, and retire its local settings file."""
+    """Remove a device from the cluster's registry, and rename its local settings file to revoked.json."""
     _request(target, "GET", f"/{name}")  # fail early on a wrong name, address or token
     try:
         _request(target, "DELETE", f"/{name}")

@@ -1,7 +1,4 @@
-"""Accesses a device's files over a serial port.
-
-A serial line has no checksums, so every transferred file is verified by its hash.
-"""
+"""Accesses a device's files over a serial port. The line has no checksums, so files are verified by hash."""
 
 from __future__ import annotations
 
@@ -42,7 +39,7 @@ def check_port(port: Path) -> None:
         raise Failure(f"{port} is not a serial port: `shoal mp list` shows the connected ones", USAGE)
     if not os.access(port, os.R_OK | os.W_OK):
         raise Failure(
-            f"you have no permission to open {port}: join the group {port.group()}, and log in again"
+            f"you do not have permission to open {port}: join the group {port.group()}, and log in again"
         )
 
 
@@ -154,10 +151,7 @@ class SerialDevice:
 
 
 def _twice(ask: Callable[[], T]) -> T:
-    """Call `ask` twice, and return its result. Raises ValueError if the two results differ.
-
-    A query has no checksum, so a file name that was corrupted in transit would otherwise look like a missing file.
-    """
+    """Call `ask` twice to detect corruption on the serial line. Return the result, or raise ValueError."""
     result = ask()
     if ask() != result:
         raise ValueError("the device gave two different responses")

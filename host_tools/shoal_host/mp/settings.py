@@ -64,7 +64,7 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
     def __post_init__(self) -> None:
         if self.discovery is True:
-            raise ValueError("`discovery` is on unless it is false")
+            raise ValueError("`discovery` cannot be true: leave it out to turn discovery on")
 
     def rotated(self, key: str, salt: str) -> Settings:
         """Return the settings with a new key derived from `key` and `salt`. `key` is added to `former_keys`."""

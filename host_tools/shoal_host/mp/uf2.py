@@ -20,10 +20,7 @@ _END_MAGIC: Final = 0x0AB16F30
 _HAS_FAMILY: Final = 0x2000
 _PAGE_BYTES: Final = 256
 _FAMILIES: Final = {"RPI-RP2": {RP2040}, "RP2350": set(range(RP2350_ABSOLUTE, 0xE48BFF5C))}
-"""Maps the Board-ID in a drive's INFO_UF2.TXT to the chip families that the board accepts.
-
-A boot loader silently ignores blocks for other families.
-"""
+"""Maps a drive's Board-ID (in INFO_UF2.TXT) to its chip families. The boot loader ignores other families' blocks."""
 
 
 def encode(content: bytes, address: int, family: int) -> bytes:
@@ -53,14 +50,11 @@ def families(content: bytes) -> set[int]:
 
 
 def copy_to_drive(content: bytes, drive: Path) -> str:
-    """Copy the UF2 file `content` to a board's USB drive, and return the drive's Board-ID.
-
-    The file and the drive are validated first. Raises Failure, OSError.
-    """
+    """Validate the UF2 file `content`, copy it to `drive`, and return the Board-ID. Raises Failure, OSError."""
     found, board = families(content), _board_id(drive)
     if board in _FAMILIES and not found & _FAMILIES[board]:
         raise Failure(
-            f"the file is for another chip than this {board}: download the one for your board", USAGE
+            f"the file is for another chip, not for this {board}: download the file for your board", USAGE
         )
     with (drive / "firmware.uf2").open("wb") as file:
         file.write(content)

@@ -1,7 +1,7 @@
 """Stores the plan of a rollout in a stream. Each event contains the whole plan, so only the last is read.
 
-Any client with permission to append can write to this stream, so a stored plan is untrusted. It is only compared with
-the goal that the operator named. Bundles, addresses and options are never taken from it.
+A stored plan is untrusted, because any client that may append can write one. Bundles, addresses and options are
+therefore never taken from it.
 """
 
 from __future__ import annotations
@@ -31,11 +31,7 @@ class Restart(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The stored state of a rollout.
-
-    `goal` names the bundles, or the version to go back to. `runner` is the id of the only process that may execute
-    steps.
-    """
+    """The stored state of a rollout. Only the process whose id is `runner` may execute steps towards `goal`."""
 
     goal: str
     state: Literal["running", "paused", "aborted", "failed", "finished"]
@@ -65,10 +61,7 @@ async def read_plan(store: Store) -> tuple[Plan | None, int]:
 
 
 async def write_plan(store: Store, plan: Plan, version: int) -> int:
-    """Append `plan` to its stream, and return the stream's new version.
-
-    Raises WrongExpectedVersion if the stream is no longer at `version`.
-    """
+    """Append `plan` at the expected `version`, and return the new stream version. Raises WrongExpectedVersion."""
     data = msgspec.json.decode(msgspec.json.encode(plan))
     return await store.streams.append(STREAM, version, [NewEvent(f"rollout_{plan.state}", data)])
 

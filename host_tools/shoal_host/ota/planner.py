@@ -6,10 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, Literal, NamedTuple
 
 _ORDER: Final = ("learner", "follower", "witness", "leader")
-"""The order in which members are updated, by role.
-
-Witnesses come late because they store no events, which makes them a poor first test of a new version.
-"""
+"""The roles in update order. Witnesses come late: they store no events, so they hardly test a new version."""
 
 
 class Member(NamedTuple):
@@ -33,10 +30,7 @@ def problems(members: Sequence[Member]) -> str:
 
 
 def costs_quorum(members: Sequence[Member], name: str) -> bool:
-    """Return whether restarting the member `name` would leave the cluster unable to commit events.
-
-    Return False for a cluster with a single member.
-    """
+    """Return whether restarting `name` would stop the cluster from committing events. False for a lone member."""
     voters = [each for each in members if each.role != "learner"]
     if len(members) == 1 or all(each.name != name for each in voters):
         return False
@@ -45,10 +39,7 @@ def costs_quorum(members: Sequence[Member], name: str) -> bool:
 
 
 def successor(members: Sequence[Member], name: str) -> str | None:
-    """Return a healthy follower to take over leadership before the member `name` restarts.
-
-    Return None if `name` is not the leader, or if there is no healthy follower.
-    """
+    """Return a healthy follower to take over from the leader `name`. None if there is none, or `name` does not lead."""
     if not any(each.name == name and each.role == "leader" for each in members):
         return None
     return next((each.name for each in members if each.role == "follower" and not each.problem), None)

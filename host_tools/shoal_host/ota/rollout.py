@@ -1,8 +1,7 @@
-"""Executes the planner's steps on a cluster.
+"""Executes the planner's steps on a cluster, deriving the remaining work from the boards' current state.
 
-The remaining work is always derived from the boards' current state. The stored plan acts as a lock: before each step,
-the process appends the plan to its stream with an expected version. If the rollout was paused or taken over, that
-append fails and the process begins no further step.
+The stored plan acts as a lock. Before each step, the process appends the plan with an expected version. If another
+process has paused or taken over the rollout, that append fails and this process stops.
 """
 
 from __future__ import annotations
@@ -32,9 +31,9 @@ from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
 REQUEST_S: Final = 15
-"""The maximum time between recording a restart in the plan and requesting it. After that, no request is sent."""
+"""A restart must be requested within this many seconds of being recorded in the plan, or not at all."""
 TAKE_OVER_S: Final = 3 * REQUEST_S
-"""How long a process that takes over a rollout waits for a restart that the previous process recorded."""
+"""After taking over a rollout, wait this long for a restart that the previous process may still request."""
 
 
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
@@ -42,7 +41,7 @@ async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bo
     async with open_cluster(target) as cluster:
         asked = await cluster.ask_all()
     views(asked)  # raises if no board responds
-    # Use the URLs of all members from here on, because the board that the user named will restart too.
+    # Use the URLs of all members from here on, so that the cluster stays reachable while any one board restarts.
     target = replace(target, urls=tuple(each.url for each in asked))
     store = shoal.connect(
         *target.urls,
@@ -136,7 +135,7 @@ class _Rollout:
             if not why:
                 return found
             self.narrator.report(f"waiting, because {why}")
-        raise Failure(f"the cluster does not become healthy ({why}): see `shoal doctor`", UNAVAILABLE)
+        raise Failure(f"the cluster did not become healthy in time ({why}): see `shoal doctor`", UNAVAILABLE)
 
     def _decide(self, found: Survey) -> tuple[Step, tuple[str, ...]]:
         """Return the next step, and the names of the boards that still need the update."""

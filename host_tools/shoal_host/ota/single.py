@@ -44,7 +44,7 @@ class SingleUpdate:
             return board.status, sent_bytes
 
     async def rollback(self) -> DeviceStatus:
-        """Roll the board back, and return its status once it has confirmed the previous version."""
+        """Roll the board back, and return its status once it runs the previous version and no trial boot is pending."""
         async with open_cluster(self.target) as cluster:
             board, store_url = await self._find(cluster)
             update = update_of(board.status)
@@ -77,8 +77,7 @@ class SingleUpdate:
 def usual_store_url(repair_url: str) -> str:
     """Return the usual URL of the board whose repair port is at `repair_url`.
 
-    Raises Failure if the URL has a nonstandard port, as with port forwarding. The usual URL would then be a guess, and
-    the token must not be sent to a guessed address.
+    Raises Failure if the port is nonstandard, as with port forwarding: a guessed URL could leak the token.
     """
     parts = urlsplit(repair_url)
     if parts.port != REPAIR_PORT:

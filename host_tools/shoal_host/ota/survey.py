@@ -16,11 +16,7 @@ _ELECTION_S: Final = 5
 
 
 class Survey(NamedTuple):
-    """A snapshot of a cluster's state.
-
-    `urls` maps each responding member to its URL. `devices` maps each member that runs the firmware image to its
-    status.
-    """
+    """A snapshot of a cluster. `urls` covers the members that responded, `devices` those that run the image."""
 
     members: list[Member]
     urls: dict[str, str]

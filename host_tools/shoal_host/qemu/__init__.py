@@ -1,4 +1,1 @@
-"""Boots the images of cards in the QEMU emulator.
-
-`cards` provisions a card for each emulated board, and `machine` runs one emulator.
-"""
+"""Provisions SD card images for emulated boards, and boots them in QEMU."""

@@ -31,10 +31,7 @@ def copy_to_card(image: Path, card: Path) -> None:
 
 
 def make_cards(image: Path, cards: list[Path]) -> None:
-    """Create a provisioned card file for each path in `cards`. Several cards form a cluster.
-
-    The file with the admin token is written last.
-    """
+    """Create a provisioned card file at each path in `cards`, then the admin token. Several cards form a cluster."""
     boards = [
         BoardTable(
             card.stem, f"10.1.0.{number}/24", "eth1", shoald={"advertise_peer": f"10.1.0.{number}:4590"}
@@ -44,8 +41,7 @@ def make_cards(image: Path, cards: list[Path]) -> None:
     if len(cards) == 1:
         boards = [BoardTable(cards[0].stem, shoald={"mode": "single"})]
     with TemporaryDirectory() as keys_dir:
-        # In a cluster, take readings only once a minute. Replicating one reading per second from each emulated board
-        # would leave a small host no CPU time for requests.
+        # In a cluster, take only one reading a minute. Replicating one per second would overload a small host.
         settings = SettingsFile(_CLUSTER, https=False, reading_interval_s=1 if len(cards) == 1 else 60)
         provisioner = Provisioner(settings, Path(), Path(keys_dir))
         for card, records in zip(cards, provisioner.new_cards(boards), strict=True):

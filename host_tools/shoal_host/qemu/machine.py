@@ -19,10 +19,7 @@ _QEMU: Final = "qemu-system-aarch64"
 
 
 def bootloader_file(card: Path, name: str) -> str:
-    """Extract the file `name` from the card's boot loader partition, and return the name of the copy.
-
-    The copy is placed in the directory that contains `card`.
-    """
+    """Copy the file `name` from the card's boot loader partition to a file beside `card`, and return its name."""
     partition = f"{card.name}@@{card_layout().partitions['bootloader'].offset}"
     copy = f"{card.stem}-{name}"
     run("mcopy", "-n", "-i", partition, f"::{name}", copy, cwd=card.parent, env={"MTOOLS_SKIP_CHECK": "1"})
@@ -59,10 +56,7 @@ def virt_arguments(
 
 
 class Machine:
-    """A running emulator, which is killed when its `with` block ends.
-
-    The board's console output is written to a log file next to `card`.
-    """
+    """A running emulator, killed when its `with` block ends. Its console is logged to a file next to `card`."""
 
     def __init__(self, card: Path, arguments: list[str]) -> None:
         require(_QEMU)
@@ -100,10 +94,7 @@ class Machine:
         self._process.wait()
 
     def new_messages(self) -> list[str]:
-        """Return the lines that shoal has printed on the console since the previous call.
-
-        Raises Failure if the emulator has exited.
-        """
+        """Return shoal's console lines since the previous call. Raises Failure if the emulator has exited."""
         if self._process.poll() is not None:
             last = self.console.read_text(errors="replace").strip().splitlines()[-2:]
             raise Failure(f"the emulator has ended: {' '.join(last)} (see {self.console})")

@@ -15,10 +15,7 @@ _OPEN: Final = "import sys, webbrowser; sys.exit(not webbrowser.open(sys.argv[1]
 
 
 def open_in_browser(url: str) -> None:
-    """Open `url` in a browser, or report that none could be started.
-
-    The work runs in a thread, because some browsers block until they are closed.
-    """
+    """Open `url` in a browser, or report the failure. Runs in a thread, because some browsers block until closed."""
     threading.Thread(target=_open, args=(url,), name="browser", daemon=True).start()
 
 

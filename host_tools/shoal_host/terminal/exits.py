@@ -165,8 +165,5 @@ def one_line(text: str) -> str:
 
 
 def visible(name: str) -> str:
-    """Return `name` with unprintable characters and backslashes escaped.
-
-    Unlike `one_line`, this function never maps two different names to the same text.
-    """
+    """Escape unprintable characters and backslashes in `name`, so that different names never look the same."""
     return "".join(char if char.isprintable() and char != "\\" else repr(char)[1:-1] for char in name)

@@ -1,4 +1,1 @@
-"""The commands for access tokens, the cluster's certificate authority and join tokens.
-
-These commands operate on local files.
-"""
+"""The commands that manage access tokens, the certificate authority and join tokens in local files."""

@@ -174,7 +174,7 @@ def _how_to_open(file: TokenFile, *, shared: bool) -> str:
 
 
 def _warn_first_token(first: Token, *, asks: bool) -> None:
-    """Warn that a node's first token locks out clients without a token.
+    """Warn that a node's first token locks out all clients that have no token.
 
     If `asks` is true and the token has less than full admin access, also prompt for confirmation.
     """

@@ -1,4 +1,1 @@
-"""The commands that consume subscriptions and manage them.
-
-`watch` shows the events of a subscription without affecting its consumers.
-"""
+"""The commands that consume, watch and manage subscriptions."""

@@ -26,8 +26,7 @@ from shoal_host.terminal.output import note, note_connection, print_event, print
 
 Selection = tuple[SubscriptionType, Any]
 
-# This command reports connection problems itself. The null handler keeps Python from also printing the client library's
-# log messages about them.
+# Silence the client library's log messages about connection problems, which this command reports itself.
 logging.getLogger("shoal.client.subscriptions").addHandler(logging.NullHandler())
 
 
@@ -146,10 +145,7 @@ def _selection(
     tags: tuple[str, ...],
     any_tag: bool,  # noqa: FBT001
 ) -> Selection | None:
-    """Return the subscription type and selector that the options specify, or None if they specify none.
-
-    Raises UsageError if the options mix different kinds of selector.
-    """
+    """Return the subscription type and selector from the options, or None. Raises UsageError if they conflict."""
     asked: list[Selection] = []
     if stream_id is not None:
         asked.append(("stream", stream_id))
@@ -189,10 +185,9 @@ async def _existing(store: Store, name: str) -> Selection:
 
 
 async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...], *, as_json: bool) -> Any:
-    """Return a selector that requires all of `tags`.
+    """Return a selector that requires all of `tags`, unless subscription `name` already matches any of them.
 
-    Exception: earlier releases selected events with any of the tags. If subscription `name` was created that way, its
-    selector keeps that meaning.
+    Earlier releases created subscriptions that match any tag, and those must keep working.
     """
     try:
         found = await store.subscriptions.get(name)
@@ -210,10 +205,7 @@ async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...
 
 
 async def _note_others(store: Store, name: str, own: str | None) -> None:
-    """Tell the user if the subscription delivers only to another consumer (strategy `single`).
-
-    `own` is this consumer's name, so that its own earlier connection is not reported.
-    """
+    """Tell the user if a `single` subscription is busy with another consumer. `own` is this consumer's name."""
     found, stats = await store.subscriptions.get(name), await store.subscriptions.stats(name)
     if found.options.strategy == "single" and stats.consumers and stats.consumers[0] != own:
         first = visible(stats.consumers[0])
@@ -257,10 +249,7 @@ async def _show_and_ack(consumer: Consumer, count: int | None, *, no_ack: bool, 
 
 @contextmanager
 def _allowing_expired_leases(*, as_json: bool) -> Iterator[None]:
-    """Suppress LeaseExpired, which means that an acknowledgement came too late.
-
-    This happens when the program that reads the output pauses, or when the node restarts.
-    """
+    """Suppress LeaseExpired. Leases expire if the reader of the output pauses, or if the node restarts."""
     try:
         yield
     except LeaseExpired as error:

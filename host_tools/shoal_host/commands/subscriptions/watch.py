@@ -73,7 +73,7 @@ async def _selected(
     if begin is not None:
         after = begin if isinstance(begin, int) else {"beginning": 0}.get(begin)
     if selector.stream_id is not None:
-        # Fail now if the stream was deleted permanently. If it does not exist yet, `tail` waits for it.
+        # Fail now if the stream was deleted permanently. A stream that does not exist yet is waited for.
         with suppress(StreamNotFound):
             await store.streams.read_page(selector.stream_id, None, 1)
     async for item in store.streams.tail(selector.selection, after, selector.stream_id):
