@@ -125,10 +125,9 @@ class WrongExpectedVersion(ShoalError):
 
 
 class ConditionFailed(ShoalError):
-    """The append's condition failed, so nothing was stored.
+    """The append's condition failed because of the event at `position`. Nothing was stored.
 
-    `position` identifies an event that violates the condition. If `removed` is true, events up to `position` were
-    removed, and one of them may have violated it.
+    If `removed` is true, the condition could not be checked, because events up to `position` have been removed.
     """
 
     code = "condition-failed"
@@ -158,8 +157,8 @@ class EventIdReused(ShoalError):
         why = (
             "with other content: send the event as it was stored, or give it a new id"
             if other_content
-            else "with other content or not together with the other events of this append: repeat the original append "
-            "unchanged, give new events new ids, or store only the new events with skip_known"
+            else "either with other content or as part of a different append: repeat the original append "
+            "unchanged, give new events new ids, or store only the new events with `skip_known`"
         )
         super().__init__(
             f"event id {event_id!r} is already in stream {stream_id!r}, {why}",
@@ -171,9 +170,9 @@ class EventIdReused(ShoalError):
 
 
 class OtherHistory(ShoalError):
-    """The position comes from an earlier history of the store, so it may now refer to a different event.
+    """The position dates from before the store was restored, recovered or recreated.
 
-    A store begins a new history, and may reuse positions, when it is restored, recovered, or dropped and recreated.
+    Each of these operations gives the store a new history id, because positions may then be reused for other events.
     """
 
     code = "other-history"
@@ -181,9 +180,9 @@ class OtherHistory(ShoalError):
 
     def __init__(self, expected_history: str, actual_history: str) -> None:
         super().__init__(
-            f"the position belongs to history {expected_history[:40]!r} and the store to {actual_history!r}: it was "
-            "restored from a backup, recovered on one node, or dropped and created again, and may lack events that "
-            "were seen before. Reconnect, and read again from the beginning or from an event known to be stored",
+            f"the position belongs to history {expected_history[:40]!r}, but the store's history is now "
+            f"{actual_history!r}. The store was restored from a backup, recovered on one node, or recreated, and may "
+            "have lost events. Reconnect, and read again from the beginning or from an event known to be stored",
             expected_history=expected_history,
             actual_history=actual_history,
         )
@@ -194,8 +193,7 @@ class OtherHistory(ShoalError):
 class EventDeleted(ShoalError):
     """An event with this id was deleted with its stream. Nothing was stored.
 
-    To store the event again on purpose, pass this error's `reuse_ids` value to the append. That value is valid for this
-    deletion only.
+    To store the event again, pass this error's `reuse_ids` to the append. The value is valid for this deletion only.
     """
 
     code = "event-deleted"
@@ -362,10 +360,10 @@ class Timeout(Unavailable):
 
 
 class OutcomeUnknown(Timeout):
-    """A write was sent, but no response confirmed or refused it. It may have been applied, or be applied later.
+    """A write was sent, but no response arrived that gave its result. It may have been applied, or be applied later.
 
     `outcome` is always `unknown`, and `__cause__` is the last failure. For an append, `facts["event_ids"]` lists the
-    events. Search for those events, or append them again with the same ids. Such a retry never stores an event twice.
+    events. Appending them again with the same ids is safe, and never stores an event twice.
     """
 
     code = "outcome-unknown"
@@ -464,10 +462,7 @@ _FACT_OF_ARGUMENT: Final = {"expected": "expected_version", "actual": "actual_ve
 
 
 def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
-    """Recreate an error that another process raised.
-
-    Returns an InternalError if the code is unknown or facts are missing.
-    """
+    """Recreate an error from another process. An unknown code or incomplete `facts` yield an InternalError."""
     cls = CLASSES.get(code, InternalError)
     left = dict(facts)
     arguments: dict[str, Any] = {}

@@ -57,10 +57,7 @@ _log = logging.getLogger(__name__)
 
 
 class Gateway:
-    """A client for all stores on the nodes at `urls`. `options` are passed to `shoal.connect`.
-
-    Use it with `async with`, or call `close`.
-    """
+    """A client for all stores at `urls`. `options` go to `shoal.connect`. Use `async with`, or call `close`."""
 
     def __init__(self, *urls: str, **options: Any) -> None:
         self._urls = urls
@@ -215,10 +212,9 @@ class Gateway:
     ) -> Subscription:
         """Create a subscription with `subscriptions.create`, and deliver its events to `subscriber` if one is given.
 
-        The subscriber is an `async def` function or an asyncio.Queue. Delivery continues until the subscription is
-        removed or saved with another subscriber, or until the gateway is closed. An event is acknowledged when the
-        function returns, or when the event is in the queue. Raises AlreadyExists if the subscription exists with a
-        different definition.
+        `subscriber` is an `async def` function or an asyncio.Queue. An event is acknowledged once the function returns
+        or the event is queued. Delivery stops when the subscriber is replaced, the subscription is removed, or the
+        gateway is closed. Raises AlreadyExists if the subscription exists with a different definition.
         """
         handle = subscriber.put if isinstance(subscriber, asyncio.Queue) else subscriber
         if handle is not None and not callable(handle):

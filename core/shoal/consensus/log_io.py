@@ -22,10 +22,9 @@ IDLE_TICKS_MAX: Final = 16
 
 
 def read_start(log: Log, applied: int | None) -> LogStart:
-    """Return the Raft core's initial state, given that the databases contain the entries up to `applied`. Blocks.
+    """Return the Raft core's initial state, including the log entries after index `applied`. Blocks.
 
-    `applied` is None on a node without databases. Such a node applies nothing, so no entries are loaded. It learns from
-    the leader which entries are committed, and reads entries from the journal when another member lacks them.
+    `applied` is None on a node without databases. Such a node never applies entries, so none are loaded.
     """
     first = log.first_index
     entries = [] if applied is None else [_entry(record) for record in log.read(applied)]
@@ -48,7 +47,7 @@ def write_first_configuration(log: Log, members: Sequence[Member]) -> None:
 
 
 def require_only_member(own_id: str, configuration: Configuration, data_dir: Path) -> None:
-    """Raise ConfigError unless `own_id` is the only member: a standalone node could not reach a quorum otherwise."""
+    """Raise ConfigError unless `own_id` is the only member. A standalone node must form a quorum by itself."""
     members = [member.node_id for member in configuration.members]
     if members != [own_id]:
         raise ConfigError(
@@ -67,11 +66,10 @@ def begin_log(log: Log, members: Sequence[Member]) -> bool:
 
 
 def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None:
-    """Make this node (`own`) the only voter, after a quorum was lost or a backup was restored.
+    """Make this node (`own`) the only voter, in a term above `term`. Blocks. Raises OSError, DiskFull.
 
-    The new term is greater than `term`. Existing entries are kept, but events that only other members had stored are
-    lost. Their positions will be reused, so the store gets a new history id, made from `random_bytes`. Blocks. Raises
-    OSError, DiskFull.
+    Used after a loss of quorum or a restore. Events that only other members had are lost, and new events reuse their
+    positions. To let clients detect this, the store gets a new history id, made from `random_bytes`.
     """
     state = HardState(max(term, log.hard_state.term) + 1)
     before = log.configurations[-1][1] if log.configurations else Configuration()
@@ -92,10 +90,7 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
 
 
 class LogWriter:
-    """Writes entries, the term and the vote on the journal's thread.
-
-    Some disk space is set aside for when the disk is full. The callback `give_reserve` frees that space.
-    """
+    """Writes entries, term and vote on the journal's thread. `give_reserve` frees the emergency disk space."""
 
     def __init__(self, log: Log, give_reserve: Callable[[], None]) -> None:
         self._log = log
@@ -114,8 +109,7 @@ class LogWriter:
     def persist(self, ready: Ready) -> int:
         """Write `ready` durably, and return the duration of the sync in nanoseconds. Raises DiskFull, OSError.
 
-        Only writes that contain no events may use the reserved disk space, because Raft needs those writes to make
-        progress.
+        Raft's own records may use the emergency disk space, so that Raft keeps working. Events may not.
         """
         records: list[tuple[Kind, int, int, bytes]] = []
         state = ready.hard_state
@@ -137,9 +131,8 @@ class LogReader:
 
     `read` runs on the journal's thread, and `release_if_idle` on the event loop.
 
-    Each read continues where the previous one ended, because rescanning the segment would delay syncs. A read may
-    therefore return entries that have since been replaced. The Raft core detects these by their terms before sending
-    them, and requests the same range again, which restarts the reader.
+    To avoid rescanning a segment, each read continues the previous read's iterator, which may yield entries that have
+    since been overwritten. The Raft core detects stale entries by their terms, and requests them again.
     """
 
     def __init__(self, log: Log) -> None:
@@ -179,10 +172,7 @@ class LogReader:
         return found
 
     def release_if_idle(self) -> None:
-        """Free the buffered records after `IDLE_TICKS_MAX` calls without a read.
-
-        The driver's timer calls this method.
-        """
+        """Count a timer tick, and free the buffered records after `IDLE_TICKS_MAX` ticks without a read."""
         self._idle_ticks += 1
         if self._idle_ticks > IDLE_TICKS_MAX:
             self._records = self._peeked = None

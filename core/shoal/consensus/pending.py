@@ -18,10 +18,7 @@ class Proposals:
         self._pending: dict[int, tuple[int, Callable[[Proposed | BaseException], None]]] = {}
 
     def add(self, index: int, term: int, done: Callable[[Proposed | BaseException], None]) -> None:
-        """Track a proposal.
-
-        `done` is called with `Proposed` on commit, or `Superseded` if a commit becomes impossible.
-        """
+        """Track a proposal. `done` receives `Proposed` on commit, or `Superseded` if it can never commit."""
         self._pending[index] = (term, done)
 
     def dispatch(self, entries: Sequence[Entry], take: Callable[[Sequence[Entry]], None]) -> None:

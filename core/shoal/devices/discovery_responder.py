@@ -29,10 +29,7 @@ _log = logging.getLogger("shoal.devices")
 
 
 class Responder:
-    """Responds to probes while `run` is active. The caller should run it under a supervisor.
-
-    `urls` are the URLs at which the node listens. An IPv4 URL is preferred, because devices use IPv4.
-    """
+    """Responds to probes while `run` is active, with one of the node's `urls` (IPv4 if possible, for devices)."""
 
     def __init__(self, registry: Registry, config: Config, urls: Sequence[str]) -> None:
         self._registry = registry
@@ -118,8 +115,7 @@ class Responder:
         self._sockets, self._join_at = [], 0.0
 
     def _respond(self, readable: socket.socket) -> None:
-        # Errors are ignored: anybody can send garbage to this port, and a device repeats its probe if it gets no
-        # response.
+        # Ignore errors: anybody can send garbage to this port, and a device repeats an unanswered probe.
         with suppress(InvalidRequest, OSError):
             datagram, sender = readable.recvfrom(_PROBE_BYTES)
             signed = wire.split_mac(datagram)

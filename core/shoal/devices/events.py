@@ -1,7 +1,4 @@
-"""Converts the records of a device's log to events.
-
-Even an invalid record yields an event. It is therefore not lost, and does not block later records.
-"""
+"""Converts a device's log records to events. Even an invalid record yields an event, so it cannot block the log."""
 
 from __future__ import annotations
 
@@ -24,10 +21,7 @@ _encode: Final = msgspec.json.encode
 
 
 class Source(NamedTuple):
-    """The device, log and request that records come from.
-
-    `streams` lists the patterns of the streams that the device may write to, besides its own stream.
-    """
+    """The origin of records. `streams` has patterns for the streams that the device may write besides its own."""
 
     device: str
     streams: Sequence[str]
@@ -58,10 +52,7 @@ class Draft(NamedTuple):
     occurred_us: int | None = None
 
     def is_stored_as(self, event: Event) -> bool:
-        """Return whether `event` was made from this draft's record.
-
-        Timestamps are not compared, because the node computes them and the results may vary.
-        """
+        """Return whether `event` stores this draft's record. Timestamps are ignored: they vary between retries."""
         same = (event.stream_id, event.event_type, event.data_raw) == (self.stream, self.type, self.data)
         return same and (event.metadata or {}).get("crc") == self.metadata["crc"]
 
@@ -83,10 +74,7 @@ class Drafter:
         return Draft(None, self._reports, notice.type, _encode(notice.data), {"device": self._source.device})
 
     def of_record(self, record: wire.Record) -> Draft:
-        """Return the draft event for a record.
-
-        A record that cannot be stored becomes a `device.rejected` event, which contains the record's bytes in Base64.
-        """
+        """Return the draft for a record. An invalid record becomes a `device.rejected` event with its raw bytes."""
         metadata = {"device": self._source.device, "crc": record.crc}
         try:
             sent = wire.decode_payload(record.payload)
@@ -132,8 +120,8 @@ def writes_of(
 ) -> list[TimedWrite]:
     """Group the drafts into writes, keeping the order of the device's log.
 
-    An event's id is normally derived from its record. `taken_in` lists the streams in which such ids are already in
-    use. Events for these streams get new ids, and keep the derived id in their metadata.
+    An event's id is derived from its record, except in the streams in `taken_in`, where the derived ids are already in
+    use. There, each event gets a new id and keeps the derived id in its metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:

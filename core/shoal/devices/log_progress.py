@@ -22,10 +22,7 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Marks(msgspec.Struct, frozen=True, array_like=True):
-    """The high-water marks of a device's logs, most recently advanced first.
-
-    `conflict_ms` is the time of the latest `device.conflict` notice.
-    """
+    """A device's high-water marks, most recently advanced first, and the time of its last `device.conflict`."""
 
     logs: tuple[Mark, ...] = ()
     conflict_ms: int | None = None
@@ -60,9 +57,9 @@ def _crcs(batch: Batch) -> dict[int, int]:
 
 
 def _continued(marks: Marks, batch: Batch) -> int:
-    """Find the known log that the batch continues, and return that log's high-water mark (0 if there is none).
+    """Return the high-water mark of the known log that the batch continues, or 0 if there is none.
 
-    Logs are matched by CRC, because the device may have lost the log's id. The highest matching mark wins.
+    Logs are matched by CRC, because the device may have lost the log's id. If several match, the highest mark is used.
     """
     crcs = _crcs(batch)
     return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)

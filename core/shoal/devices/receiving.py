@@ -49,8 +49,8 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     # This loop terminates: each retry is caused by one stream, and no stream fails twice for the same reason.
     while True:
         drafts = await _drafts(store, source, progress)
-        # If event ids were already in use, this log's high-water mark was probably evicted. Then check this log too for
-        # records that are already stored.
+        # Event ids that are already in use suggest that this log was stored before, and that its high-water mark was
+        # evicted. In that case, also search this log for duplicates.
         drafts = await _not_stored(store, source, drafts, [mark, *earlier] if taken_in else earlier)
         writes = writes_of(drafts, source, taken_in, lambda: ids.take(1)[0])
         try:

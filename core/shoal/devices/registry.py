@@ -1,7 +1,4 @@
-"""The registered devices and their keys.
-
-The keys are stored in the secret part of the registry document, which backups exclude.
-"""
+"""The registered devices and their keys. The keys are in the secret part of the registry, which backups exclude."""
 
 from __future__ import annotations
 
@@ -72,11 +69,7 @@ _decode_keys: Final[Callable[[bytes], Keys | None]] = msgspec.json.Decoder(Keys 
 
 
 class Registered(NamedTuple):
-    """The decoded registry.
-
-    `damaged` lists the devices whose entry is corrupt; they have no key. `whole` is false if entire entries may have
-    been lost.
-    """
+    """The decoded registry. Devices in `damaged` have a corrupt entry and no key. Any damage makes `whole` false."""
 
     devices: Mapping[str, Device]
     damaged: frozenset[str]
@@ -104,10 +97,7 @@ def signing_key(device: Device | None, signed: wire.Signed) -> bytes | None:
 
 
 class Registry:
-    """The device registry, which any node can read.
-
-    All methods may raise Unavailable. They raise NotFound if the store does not exist.
-    """
+    """The device registry, readable on any node. Methods raise Unavailable, or NotFound if the store is missing."""
 
     def __init__(self, store: Callable[[], LocalStore]) -> None:
         self._store = store

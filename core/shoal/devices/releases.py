@@ -36,10 +36,7 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 class _Latest(msgspec.Struct, frozen=True):
-    """The latest release for a target.
-
-    Withdrawing the release clears `release` but keeps `version`, because devices may still run that version.
-    """
+    """A target's latest release. A withdrawal clears `release` but keeps `version`, which devices may still run."""
 
     version: int = 0
     release: SignedRelease | None = None
@@ -64,10 +61,7 @@ def _decode_targets(content: bytes | None, _secrets: bytes | None) -> list[str]:
 
 
 def checked_version(target: str, release: SignedRelease) -> int:
-    """Check that the manifest matches `target` and the release's files, and return the version.
-
-    Raises InvalidRequest.
-    """
+    """Return the release's version. Raises InvalidRequest unless its manifest matches `target` and its files."""
     if (size := sum(map(len, release.files.values()))) > FILES_BYTES:
         raise BodyTooLarge(
             f"the files are too large: {size} bytes, but the limit is {FILES_BYTES}", pointer="/files"
@@ -89,10 +83,7 @@ def checked_version(target: str, release: SignedRelease) -> int:
 
 
 class Releases:
-    """Stores each release as a document. All methods may raise Unavailable.
-
-    A separate document lists the targets, so that their number can be limited.
-    """
+    """Stores one document per release, and one that lists the targets. All methods may raise Unavailable."""
 
     def __init__(self, store: Callable[[], LocalStore]) -> None:
         self._store = store

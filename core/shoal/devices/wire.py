@@ -44,10 +44,9 @@ class Signed(NamedTuple):
 
 
 class Request(NamedTuple):
-    """The fields that all requests share.
+    """The fields that all requests share. `clock` identifies the device clock from which `now_ms` was read.
 
-    A device whose log has diverged from the stored records continues under a new log id, and sends the old id as
-    `parent`. `clock` identifies the device clock from which `now_ms` was read.
+    If a device's log conflicts with the stored records, the device picks a new log id and sends the old id as `parent`.
     """
 
     parent: str | None

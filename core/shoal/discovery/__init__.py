@@ -1,4 +1,1 @@
-"""Finds the other nodes of a cluster by multicast beacons, mDNS or Kubernetes DNS.
-
-The results are only hints about where to connect. Authentication is the job of `shoal.peers`.
-"""
+"""Finds other nodes by multicast, mDNS or Kubernetes DNS. The results are only hints: `shoal.peers` verifies them."""

@@ -1,9 +1,7 @@
-"""Beacons, the signed announcements that nodes send on the LAN, and the table of discovered nodes.
+"""Beacons, the signed announcements that nodes send on the LAN, and the table of discovered nodes. Does no I/O.
 
-A datagram consists of `SHB1`, a 32-byte HMAC-SHA256 over magic and body, and the msgpack body. The secret is
-never sent, and nothing is parsed until the signature is verified. Boards have no reliable clock, so beacons
-are ordered by the sender's boot counter and a sequence number within that boot. This module does no I/O and
-reads no clock.
+A datagram is `SHB1`, an HMAC-SHA256 of that prefix and the body, and the msgpack body. The body is parsed only after
+the HMAC is verified. Boards have no reliable clock, so a boot counter and a sequence number order the beacons.
 """
 
 from __future__ import annotations
@@ -87,11 +85,10 @@ def _sane(beacon: Beacon) -> bool:
 
 
 class DiscoveredPeers:
-    """The nodes from which beacons were received recently.
+    """The nodes from which beacons were received recently, up to `NODES_MAX` of them.
 
-    A beacon is accepted only if its (boot counter, sequence) pair exceeds the highest pair seen from its node, so
-    replaying a datagram has no effect. The highest pair is kept after the peer expires, and is evicted only when the
-    table is full. While `NODES_MAX` peers are alive, further nodes are ignored, which bounds memory.
+    To prevent replays, a beacon must have a higher (boot counter, sequence) pair than its node's previous beacon. That
+    pair is kept even after the node expires, until the table is full.
     """
 
     def __init__(self, own_node_id: str, expire_ms: int) -> None:

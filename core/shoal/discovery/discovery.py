@@ -1,7 +1,6 @@
-"""Finds the nodes of a cluster by several methods in parallel. In single mode nothing is opened or sent.
+"""Finds the nodes of a cluster by several methods in parallel. A standalone node opens and sends nothing.
 
-The results are untrusted hints about where to connect. If the network is missing or not up yet, discovery
-logs a warning and retries in the next round. It never stops the node.
+The results are untrusted hints about where to connect. Network errors are logged and retried, and never stop the node.
 """
 
 from __future__ import annotations
@@ -116,12 +115,10 @@ class Discovery:
         return [peer for peer in self.peers() if self._is_foreign(peer)]
 
     def addresses(self) -> list[str]:
-        """Return the addresses at which to look for members.
+        """Return the addresses at which to look for members: seeds, discovered nodes and last known addresses.
 
-        - The seeds, the DNS results, and the members' last known addresses.
-        - The addresses of discovered nodes, unless they belong to another cluster.
-        - The addresses of any node that announces this node's id, usually from a cloned card. Connecting to that node
-          lets the TLS handshake detect the duplicate.
+        Nodes of other clusters are left out. A node that announces this node's own id (usually a cloned card) is
+        included, so that the TLS handshake can detect the duplicate.
         """
         discovered = [each for peer in self.peers() if not self._is_foreign(peer) for each in peer.addresses]
         known = [address for peer in self._known.all() for address in peer.addresses]

@@ -1,7 +1,6 @@
 """Discovery by multicast DNS: announces this node as a `_shoal._tcp.local.` service and browses for others.
 
-The records are unsigned and, like beacons, only hints about where to connect. The zeroconf package implements
-the protocol and is imported only if this method is enabled.
+The records are unsigned, so they are only hints. The zeroconf package is imported only if this method is enabled.
 """
 
 from __future__ import annotations
@@ -30,10 +29,7 @@ _log: Final = logging.getLogger("shoal.discovery")
 
 
 class Mdns:
-    """Announces the beacon that `own` returns, or only listens if `own` returns None.
-
-    `on_peer` is called for each new or changed peer.
-    """
+    """Announces the beacon that `own` returns, if any, and calls `on_peer` for each new or changed peer."""
 
     name = "mdns"
 
@@ -147,10 +143,7 @@ class Mdns:
 
 
 def service_info(own: Beacon, hosts: list[str]) -> AsyncServiceInfo:
-    """Return the records that announce this node.
-
-    The instance name is a hash of the node id, because the id may be too long for a DNS label.
-    """
+    """Return this node's mDNS records. They are named by a hash, since a node id may be too long for a DNS label."""
     from zeroconf.asyncio import AsyncServiceInfo
 
     label = hashlib.sha256(own.node_id.encode()).hexdigest()[:32]

@@ -1,8 +1,7 @@
 """The UDP socket for beacons. It listens on all network interfaces and sends one datagram per interface per round.
 
-The kernel lets a socket join a multicast group on only about twenty interfaces (igmp_max_memberships). However, a
-socket also receives the traffic of groups that other sockets on the machine have joined. Extra sockets are therefore
-opened as needed, only to hold the additional memberships.
+One socket can join a group on only about twenty interfaces (igmp_max_memberships), so extra sockets join on the rest.
+The main socket still receives all beacons, because Linux delivers the traffic of groups that any socket has joined.
 """
 
 from __future__ import annotations
@@ -23,11 +22,7 @@ _log = logging.getLogger("shoal.discovery")
 
 
 class Multicast:
-    """Sends and receives beacons by UDP multicast.
-
-    `next_beacon` returns the datagram to send, or None. `on_datagram` is called with each received datagram and its
-    source host.
-    """
+    """Multicasts the result of `next_beacon` unless it is None, and calls `on_datagram(data, host)` on receipt."""
 
     name = "multicast"
 
@@ -76,10 +71,7 @@ class Multicast:
         return opened
 
     def _send(self, opened: socket.socket, datagram: bytes | None) -> str:
-        """Join the group on each interface and send `datagram` there, unless it is None.
-
-        Return an error message if all interfaces fail, and "" otherwise.
-        """
+        """Join the group and send `datagram` (if any) on each interface. Return an error if all fail, else ""."""
         group = (self._config.multicast_addr, self._config.port)
         errors, sent, not_joined = [], False, []
         interfaces = list(self.interfaces())
@@ -128,7 +120,7 @@ class Multicast:
         return True
 
     def _leave(self, indexes: Iterable[int]) -> None:
-        """Leave the group on missing or broken interfaces, because a socket can join only on a limited number."""
+        """Leave the group on missing or broken interfaces, to free the socket's limited memberships."""
         for index in indexes:
             joined = self._joined.pop(index, None)
             if joined is not None:

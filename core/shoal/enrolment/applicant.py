@@ -1,8 +1,7 @@
 """The client side of enrolment, in which a node with a join token obtains its certificate.
 
-The node does not verify the server's TLS certificate. Instead, the server proves that the certificate authority has
-signed the TLS key used on this connection. The node recognises the authority by the fingerprint in the token. A member
-of the cluster that lacks the authority's key therefore cannot act as a man in the middle.
+The token contains the fingerprint of the cluster's certificate authority. The server must present that authority's
+signature of its TLS key. An ordinary member's certificate is not enough, so a member cannot be a man in the middle.
 """
 
 from __future__ import annotations

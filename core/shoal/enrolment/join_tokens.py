@@ -1,13 +1,11 @@
 """One-time tokens with which a node requests its certificate.
 
-A token has two parts. The certificate authority's fingerprint lets the node authenticate the cluster. A secret of 128
-random bits lets the cluster authenticate the node. Only the secret's SHA-256 is stored, in `join-tokens.json` next to
-the signing key.
+A token contains the certificate authority's fingerprint, which authenticates the cluster, and a 128-bit secret, which
+authenticates the node. Only the secret's SHA-256 is stored. A used token stays valid for the same node and key, so that
+the node can retry after a lost response.
 
-Boards have no reliable clock, so a token's lifetime counts down while the signer runs. Each minute is deducted as it
-begins, so a restart never extends the lifetime. If the wall clock is known to be right, it can also expire the token.
-
-A token is valid for one key of one node. Only that node may use it again, to retry after a lost response.
+Boards have no reliable clock, so a token's lifetime counts down while the signer runs. Each minute is deducted in
+advance, so a restart never extends the lifetime. A trusted wall clock can also expire the token.
 """
 
 from __future__ import annotations
@@ -41,10 +39,7 @@ _FORMAT: Final = 1
 
 
 class JoinToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A stored token.
-
-    A non-empty `node_id` restricts the token to that node. The `used_` fields record which node and key redeemed it.
-    """
+    """A stored token. `node_id`, if set, restricts it to one node. The `used_` fields record who redeemed it."""
 
     id: str
     sha256: str
@@ -166,10 +161,7 @@ class JoinTokens:
             ]
 
     def find(self, secret: bytes, wall_us: int | None) -> JoinToken:
-        """Return the unexpired token with this secret. Raises EnrolmentRefused.
-
-        Every token is compared in constant time, to prevent timing attacks.
-        """
+        """Return the unexpired token with this secret, comparing in constant time. Raises EnrolmentRefused."""
         digest, found = _digest(secret), None
         for token in self.tokens():
             if hmac.compare_digest(token.sha256, digest) and token.lives(wall_us):

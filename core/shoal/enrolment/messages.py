@@ -60,11 +60,7 @@ class Denied(msgspec.Struct, frozen=True, array_like=True, tag="denied"):
 
 
 def offered(tls_key_hash: bytes, ca_pem: bytes) -> bytes:
-    """Return the statement that the authority signs for an `Offer`.
-
-    It states that the owner of the TLS key with the hash `tls_key_hash` may enrol nodes, and that `ca_pem` contains the
-    trusted root certificates.
-    """
+    """Return the bytes that the authority signs for an `Offer`: the signer's TLS key hash and the trusted roots."""
     return b"enrols" + tls_key_hash + hashlib.sha256(ca_pem).digest()
 
 

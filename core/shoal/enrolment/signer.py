@@ -47,14 +47,10 @@ def can_enrol(directory: Path) -> bool:
 
 
 class Enroller:
-    """Issues certificates to nodes that present a join token.
+    """Issues certificates to nodes that present a join token. Use it on the event loop only, and `close` it.
 
-    - `protocol()` creates the handler for a connection (see PeerTransport's `enrol`).
-    - The callback `key_hash` returns the hash of the server's current TLS key.
-    - The callback `taken` returns whether a member with a different key already uses a node id.
-
-    Use an Enroller only on the event loop's thread, and call `close` when done. The authority and token files are
-    reread for each applicant.
+    `key_hash()` returns the hash of the server's current TLS key. `taken(node_id, key_hash)` returns whether a member
+    with a different key already has that id. The authority and token files are reread for each applicant.
     """
 
     def __init__(
@@ -157,10 +153,7 @@ class Enroller:
         return Offer(ENROLMENT_VERSION, authorities.ca_pem, voucher)
 
     async def _enrol(self, authorities: Authorities, join: Join) -> tuple[JoinToken, bytes]:
-        """Issue a certificate, checking the token before the rest of the request.
-
-        Raises EnrolmentRefused, ConfigError.
-        """
+        """Check the token first, then the request, and issue a certificate. Raises EnrolmentRefused, ConfigError."""
         wall_us = self._wall_us()
         token = await asyncio.to_thread(self._tokens.find, join.secret, wall_us)
         try:
@@ -176,10 +169,7 @@ class Enroller:
     def _sign(
         self, authorities: Authorities, join: Join, key_hash: bytes, wall_us: int | None
     ) -> tuple[JoinToken, bytes]:
-        """Sign the certificate, then durably mark the token as used, and return both.
-
-        Signing comes first so that a failure to sign does not consume the token.
-        """
+        """Sign the certificate, then durably mark the token as used. A failure to sign leaves the token unused."""
         certificate = sign(authorities.signing, join.request, authorities.cluster_id, join.node_id)
         return self._tokens.redeem(join.secret, join.node_id, key_hash, wall_us), certificate
 

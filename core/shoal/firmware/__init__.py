@@ -1,4 +1,1 @@
-"""The formats that a board and the host tools share: the card's layout and blocks, bundles, and status reports.
-
-Code that only one side needs belongs in `shoal_device` or `shoal_host`.
-"""
+"""The formats that boards (`shoal_device`) and host tools (`shoal_host`) share: card layout, bundles and status."""

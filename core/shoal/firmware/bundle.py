@@ -17,10 +17,7 @@ SIGNATURE_BYTES: Final = 65536
 LENGTH_BYTES: Final = 8
 SLOT_CLASSES: Final = ("boot", "rootfs")
 LEVEL_PREFIX: Final = "feature-level-"
-"""The prefix of the feature level in the manifest's `build` field.
-
-The level cannot go in a `meta` section, because RAUC 1.8 leaves those sections out of the signed manifest.
-"""
+"""Precedes the feature level in the manifest's `build` field. RAUC 1.8 would not sign a `meta` section."""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.
@@ -39,10 +36,7 @@ class SlotImage(NamedTuple):
 
 
 class Bundle(NamedTuple):
-    """The manifest of a bundle.
-
-    `feature_level` is the highest data feature level that the bundled firmware can read.
-    """
+    """The manifest of a bundle. `feature_level` is the newest data format that the bundled firmware can read."""
 
     compatible: str
     version: str
@@ -74,10 +68,7 @@ def check_payload(path: Path, bundle: Bundle) -> None:
 
 
 def hash_tree(file: BinaryIO, size: int, salt: bytes) -> tuple[bytes, bytes]:
-    """Return the dm-verity hash tree and root hash of the next `size` bytes.
-
-    The tree takes about `size` / 127 bytes.
-    """
+    """Return the dm-verity hash tree (about `size` / 127 bytes) and root hash of the next `size` bytes."""
     tree = b""
     hashes = [hashlib.sha256(salt + file.read(BLOCK_BYTES)).digest() for _ in range(0, size, BLOCK_BYTES)]
     while len(hashes) > 1:

@@ -1,8 +1,7 @@
-"""Rebuilds a signed firmware bundle from a delta against the running firmware.
+"""Rebuilds a signed firmware bundle from a delta against the running boot and root images (the base).
 
-The delta's base is the running boot image followed by the running root image. A delta consists of a header, the
-bundle's tail (the signature and everything after it), and a zstd patch for each segment of the payload. Each patch
-refers to one window of the base, so memory use does not grow with the images.
+A delta consists of a header, the bundle's signature with its length, and a zstd patch for each segment of the payload.
+Each patch refers to a fixed-size window of the base, so memory use does not grow with the images.
 """
 
 from __future__ import annotations

@@ -51,8 +51,8 @@ class StaticAddress(msgspec.Struct, frozen=True):
 class Provisioning(msgspec.Struct, frozen=True):
     """The content of the `provisioning` block, which stays on the card permanently.
 
-    `shoald` maps dotted setting names, such as `mode`, `seeds` or `http.tls`, to their values. The board adds the node
-    id, the paths and the listen address. `watchdog_s` is how long the store may hang before the board is reset.
+    The field `shoald` holds the store's settings by dotted name, such as `http.tls`. `watchdog_s` is how long the store
+    may hang before the board is reset.
     """
 
     node_id: HostName

@@ -16,10 +16,7 @@ DataState = Literal["ok", "full", "read-only", "missing"]
 
 
 class CrashNote(msgspec.Struct, frozen=True):
-    """Why the board was reset, with the last lines of the log.
-
-    `time_s` comes from the board's clock, which may be wrong.
-    """
+    """Why the board was reset, with the last log lines. `time_s` is from the board's clock, which may be wrong."""
 
     reason: str
     version: str

@@ -7,7 +7,7 @@ from typing import Final, Literal
 import msgspec
 
 TRIAL_S: Final = 600
-"""The time after boot within which a new version is either confirmed or abandoned."""
+"""How long after boot a new version has to prove that it works. Otherwise the board rolls back."""
 
 Phase = Literal["idle", "installing", "installed", "trying"]
 

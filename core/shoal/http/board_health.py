@@ -71,9 +71,9 @@ class Process(msgspec.Struct, frozen=True):
 class BoardClock(msgspec.Struct, frozen=True):
     """The state of the board's clock. `quality` is the time source: `ntp`, `rtc` (a hardware clock), or `unknown`.
 
-    On the leader, `disagreement` says why the timestamps of new events differ from the clock, if they do:
+    If the leader's clock and the timestamps of new events differ, `disagreement` says why:
 
-    - `order-ahead`: an earlier event has a future `timestamp`, so new events do too. Their `clock_time` is right.
+    - `order-ahead`: timestamps never decrease, and an earlier event has one in the future. `clock_time` is still right.
     - `clock-not-believed`: the clock is not trusted, so it is not used for new events.
     """
 

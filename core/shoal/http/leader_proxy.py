@@ -30,13 +30,10 @@ from shoal.http.protocol.routing import request_target
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
-"""How long to keep waiting for a response after the leader steps down. The request may have made it step down."""
+"""How long to await a response after the leader steps down, as it does when asked to transfer leadership."""
 STALLED_AFTER_S: Final = 1.0
 MOST_STALLED: Final = 16
-"""The limit on forwarded responses whose clients have stopped reading.
-
-Each such response occupies up to a megabyte, mostly in TLS buffers.
-"""
+"""The limit on forwarded responses whose clients have stopped reading. Each uses up to a megabyte of buffers."""
 _PIECE_BYTES: Final = 32 * 1024
 _TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY)
 _FROM_LEADER: Final = (
@@ -51,10 +48,7 @@ class Leader(Protocol):
     """What the proxy has to know about the cluster."""
 
     def where(self) -> tuple[str, str]:
-        """Return the leader's node id and peer address (HOST:PORT).
-
-        Raises NoLeader if no leader is known, or if this node is the leader.
-        """
+        """Return the leader's node id and peer address. Raises NoLeader if there is none, or it is this node."""
 
     def address_of(self, node_id: str) -> str | None:
         """Return the HOST:PORT of a member's peer port, or None if the member cannot be reached."""
@@ -66,10 +60,7 @@ class Leader(Protocol):
         """The TLS context with the certificate of this member."""
 
     def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
-        """Return whether `certificate` belongs to `node_id` and has not been revoked.
-
-        The certificate is in DER, and must already be known to be signed by the cluster's authority.
-        """
+        """Return whether `certificate` (DER, signature already verified) belongs to `node_id` and is not revoked."""
 
 
 class _Connector(aiohttp.TCPConnector):
@@ -143,10 +134,7 @@ class LeaderProxy:
         return upstream
 
     async def _exchange(self, call: Call, body: bytes, node_id: str, address: str) -> web.StreamResponse:
-        """Send the request to `node_id`, and wait for the response while that node remains the leader.
-
-        Raises the same errors as `forward`.
-        """
+        """Send the request to `node_id`, and await the response while that node leads. Raises like `forward`."""
         copying = asyncio.ensure_future(self._copy(call, body, node_id, address))
         moved = asyncio.ensure_future(self._leader.until_other(node_id))
         try:
@@ -268,10 +256,7 @@ class LeaderProxy:
 
 
 def _limit_received(upstream: aiohttp.ClientResponse) -> None:
-    """Shrink the receive buffers for a live response from the leader.
-
-    Each TLS layer buffers everything that one socket read returns, so smaller reads use less memory.
-    """
+    """Shrink the receive buffers of a live response from the leader, since TLS buffers each whole socket read."""
     transport: Any = None if upstream.connection is None else upstream.connection.transport
     if transport is not None and not transport.is_closing():
         transport.set_read_buffer_limits(_PIECE_BYTES)

@@ -185,10 +185,7 @@ def _operation_id(method: str, path: str) -> str:
 
 
 def _body_schema(media: str, schema: dict[str, Any]) -> dict[str, Any]:
-    """Return `schema` for JSON, and an empty schema for other media types such as CBOR.
-
-    A CBOR body has the same structure as the JSON body, but JSON Schema cannot describe it.
-    """
+    """Return `schema` for JSON, and an empty schema for media types that JSON Schema cannot describe, like CBOR."""
     return schema if media == JSON else {}
 
 
@@ -287,7 +284,7 @@ def _problems(route: Route[Any]) -> dict[int, list[str]]:
 
 
 def _history_of(route: Route[Any]) -> tuple[str, ...]:
-    """Return `(HISTORY,)`, the extra header of a store's routes, or `()` for any other route."""
+    """Return the name of the `Shoal-History` header in a tuple if the route belongs to a store, or else `()`."""
     return (HISTORY,) if route.of_store else ()
 
 

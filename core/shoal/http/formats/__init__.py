@@ -1,4 +1,1 @@
-"""The formats in which a store's data is sent over HTTP.
-
-These are the bodies in JSON or CBOR, newline-delimited JSON, and server-sent events. No route is defined here.
-"""
+"""The formats in which a store's data is sent over HTTP: JSON, CBOR, newline-delimited JSON and server-sent events."""

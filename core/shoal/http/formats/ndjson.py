@@ -33,8 +33,7 @@ async def read(
 ) -> web.StreamResponse:
     """Send up to `limit` events page by page, followed by `{"end":true,"version":n}`.
 
-    Before reading each further page, wait until the memory budget for responses has room for a full page. May raise
-    TooBusy, but only before anything is sent.
+    If the memory budget for responses is exhausted, the first page raises TooBusy, and later pages wait.
     """
     budget = call.context.response_budget
     read_page = partial(_read, call, direction, since, until)

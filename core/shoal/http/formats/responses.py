@@ -60,8 +60,8 @@ def all_page(page: EventsPage, media: str) -> AllEvents:
 class Appended(msgspec.Struct, frozen=True):
     """The result of an append: the versions of its first and its last event, and the position of the last.
 
-    `duplicate` is true if an earlier request had stored the same events already; then nothing was stored now.
-    With `skip_known`, `skipped` is the number of events that the stream already had.
+    `duplicate` is true if nothing was stored because an earlier request had stored the same events. With `skip_known`,
+    `skipped` is the number of events that the stream already had.
     """
 
     stream_id: str
@@ -88,8 +88,8 @@ class AppendedToStream(msgspec.Struct, frozen=True):
 class AppendedToMany(msgspec.Struct, frozen=True):
     """The result of an append to several streams. `position` is that of the last event.
 
-    `duplicate` is true if an earlier request had stored the same events already; then nothing was stored now.
-    With `skip_known`, `skipped` is the number of events that the streams already had.
+    `duplicate` is true if nothing was stored because an earlier request had stored the same events. With `skip_known`,
+    `skipped` is the number of events that the streams already had.
     """
 
     position: int
@@ -126,17 +126,14 @@ class Folded(msgspec.Struct, frozen=True):
 
 
 def folded(result: AggregateResult) -> Folded:
-    """Convert an aggregate to a response body.
-
-    Raises InvalidRequest if a sum has more digits than clients can parse.
-    """
+    """Convert an aggregate to a response body. Raises InvalidRequest if a sum is too long for clients to parse."""
     for name, value in result.state.items():
         tagged = read_tag(value)
         number = tagged.value if isinstance(tagged, Sum) else tagged
         if type(number) is int and not LEAST_INTEGER <= number <= GREATEST_INTEGER:
             raise InvalidRequest(
                 f"the sum of the field {name[:80]!r} has more than {MAX_DIGITS} digits, which JSON and "
-                "CBOR parsers refuse: use at= to fold fewer events",
+                "CBOR parsers refuse: use the parameter `at` to fold fewer events",
                 pointer="at",
             )
     return Folded(result.version, result.state)

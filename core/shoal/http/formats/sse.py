@@ -1,9 +1,7 @@
-"""Live responses as server-sent events: tails of streams, and events that a subscription pushes.
+"""Live responses as server-sent events: tails, which follow streams like `tail -f`, and subscription pushes.
 
-A tail first sends the stored events, then `event: caught-up` once, and then new events as they are stored. The next
-page or batch is fetched from the store only after the socket has accepted the previous one. If a client stops reading,
-the server keeps only the connection's buffer in memory (see `live_writer`). When the client resumes reading, the unsent
-events are fetched from the store again.
+A tail sends the stored events, then `event: caught-up`, and then new events as they are stored. The next page is read
+only after the socket has accepted the previous one. See `live_writer` for clients that stop reading.
 """
 
 from __future__ import annotations
@@ -41,16 +39,13 @@ def check_live(direction: str, limit: int | None) -> None:
     if direction != "forward":
         raise InvalidRequest("a live tail only goes forward", pointer="direction")
     if limit is not None:
-        raise InvalidRequest("a live tail has no end: leave out the limit", pointer="limit")
+        raise InvalidRequest("a live tail has no end: leave out `limit`", pointer="limit")
 
 
 async def tail_stream(
     call: Call, selection: EventFilter, start: int, resumed: int | None
 ) -> web.StreamResponse:
-    """Tail a stream from version `start`. The stream need not exist yet.
-
-    If the client is reconnecting, `resumed` is the last position it received, and the tail continues after that.
-    """
+    """Follow a stream, which need not exist yet, from version `start`, or after position `resumed` if given."""
     after = await _position_before(call, start) if resumed is None else resumed
     return await _serve(call, _Tail(call, selection, after, call.stream_id, start).send)
 
@@ -63,10 +58,7 @@ async def tail_all(call: Call, selection: EventFilter, after: int) -> web.Stream
 
 
 async def push(call: Call, batches: AsyncGenerator[list[Delivered], None]) -> web.StreamResponse:
-    """Send the events that a subscription leases to a consumer.
-
-    An error ends the response with `event: end` and a problem document.
-    """
+    """Send a subscription's events to a consumer. On an error, send `event: end` with a problem document."""
     return await _serve(call, partial(_push, call, batches), sends_end=True)
 
 
@@ -83,7 +75,7 @@ async def last_event_id(call: Call) -> int | None:
 
 
 async def _position_before(call: Call, start: int) -> int:
-    """Return the global position after which to start a tail, so that its first event has version `start`."""
+    """Return the global position just before the stream's version `start`, for use as a read cursor."""
     head = call.store.head
     if start == 0:
         return 0
@@ -97,11 +89,7 @@ async def _position_before(call: Call, start: int) -> int:
 async def _serve(
     call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, sends_end: bool = False
 ) -> web.StreamResponse:
-    """Run `send` to produce a live response.
-
-    The response ends when the client disconnects, its token is revoked, the store's history changes, or the server
-    shuts down.
-    """
+    """Run `send` until the client disconnects, its token is revoked, the store is replaced, or the server stops."""
     context, store = call.context, call.store
     headers = context.reply_headers(store)
     unbuffered = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # otherwise nginx buffers events
@@ -163,10 +151,7 @@ async def _deliver(
 
 
 class _Tail:
-    """A live tail.
-
-    Whenever the writer discards a page for a slow client, the tail resumes at the first unsent event.
-    """
+    """Sends stored events, then new ones. Events that the writer discards for a slow client are read again."""
 
     def __init__(
         self, call: Call, selection: EventFilter, after: int, stream_id: str | None = None, start: int = 0
@@ -207,10 +192,7 @@ class _Tail:
                 await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
 
     def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
-        """Return the positions and SSE blocks of the events to send.
-
-        Clears `events` to free the memory, because the store keeps a reference to the list.
-        """
+        """Return the positions and SSE blocks to send. Clears `events`, which the store would keep in memory."""
         allows = self._call.access.allows
         own = [event for event in events if event.version >= self._start and allows(event.stream_id)]
         events.clear()

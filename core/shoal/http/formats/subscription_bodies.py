@@ -169,7 +169,7 @@ class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def check(self, limits: Limits) -> None:
         """Raise InvalidRequest if a stream id is invalid, or if the number of fields given is not exactly one."""
         if sum(given is not UNSET for given in (self.leases, self.position, self.events)) != 1:
-            raise InvalidRequest("send exactly one of leases, position and events", pointer="")
+            raise InvalidRequest("send exactly one of `leases`, `position` and `events`", pointer="")
         for index, event in enumerate(self.events or ()):
             check_stream_id(event.stream_id, limits, f"/events/{index}/stream_id")
 

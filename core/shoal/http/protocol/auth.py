@@ -75,13 +75,13 @@ class Access:
         return not self.patterns or any(_within(pattern, own) for own in self.patterns)
 
     def confine(self, pattern: str | None, parameter: str = "stream_pattern") -> str | None:
-        """Return the stream pattern that restricts a read of all streams to what the token grants.
+        """Return a stream pattern that keeps a read of all streams within what the token grants.
 
-        - If the client sent `pattern`, return it. If it matches streams outside the token, raise Forbidden with a
-          message that names the query parameter `parameter`.
-        - Otherwise, return the token's widest pattern, provided that it covers all the token's other patterns.
-        - Otherwise, return None. The caller must then pass `self.patterns` to the query. Filtering the results instead
-          would leak information about other streams through the page cursor.
+        A client's `pattern` is returned unchanged, or raises Forbidden if it is too wide. `parameter` is its name in
+        the error message. The default is the token pattern that covers all the others.
+
+        If there is no such pattern, return None. The caller must then pass `self.patterns` to the query. Filtering the
+        results afterwards would leak information about other streams through the page cursor.
         """
         if not self.patterns:
             return pattern
@@ -109,12 +109,10 @@ EVERYTHING: Final = Access()
 
 
 class Authenticator:
-    """Decides which requests are allowed.
+    """Decides which requests are allowed. Tokens are cached for `FRESH_S`, and reloaded only on demand.
 
-    Until the first token is created, every request is allowed. The exception is a node that other machines can reach,
-    which sets `needs_tokens`. After the last token is revoked, every request is refused.
-
-    Tokens are cached for `FRESH_S` and reloaded on demand, so an idle node does no work.
+    Until the first token is created, every request is allowed, unless `needs_tokens` is set because other machines can
+    reach the node. After the last token is revoked, every request is refused.
     """
 
     def __init__(
@@ -203,10 +201,7 @@ class Authenticator:
         self._loaded, self._loaded_at = True, began_at
 
     def _read(self) -> tuple[Sequence[Token], bool]:
-        """Return the tokens, and whether requests need a token.
-
-        The tokens are read first, so that a token file created between the two reads cannot leave the node unprotected.
-        """
+        """Return the tokens, then whether one is needed. In this order, a race with the first token fails closed."""
         return self._source.tokens(), self._source.guards()
 
     async def wait_revoked(self, access: Access) -> None:
@@ -215,10 +210,7 @@ class Authenticator:
             await asyncio.sleep(WATCH_S)
 
     async def still_valid(self, access: Access) -> bool:
-        """Return whether `access`, a result of `authorize_cached`, is still valid.
-
-        Always true for a forwarded request, because the forwarding node checks whether the token is revoked.
-        """
+        """Return whether `access` is still valid. Always true if forwarded, since the forwarding node checks it."""
         if access.forwarded:
             return True
         if self.stale:

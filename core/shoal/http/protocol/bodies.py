@@ -1,7 +1,6 @@
 """Reads request bodies within limits of size, time and memory, then decodes and validates them.
 
-Large bodies are decoded in a thread. Only one is decoded at a time, because the decoded Python values take several
-times as much memory as the body.
+Large bodies are decoded in a thread, one at a time, because decoded values take several times as much memory.
 """
 
 from __future__ import annotations
@@ -50,10 +49,7 @@ class BodyReader:
     async def in_thread(
         self, work: Callable[Concatenate[bytes, P], T], raw: bytes, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Run `work` on a large body in a thread, and return the result.
-
-        Raises TooBusy if too many bodies are waiting.
-        """
+        """Return the result of running `work` on a large body in a thread. Raises TooBusy if too many are waiting."""
         if len(raw) > self._budget:
             raise TooBusy("too many large bodies are being read at once: try again")
         self._budget -= len(raw)
@@ -142,10 +138,7 @@ def _reader(shape: Any) -> Callable[[bytes], Any]:
 
 
 def decode_checked(raw: bytes, shape: type[T]) -> T:
-    """Decode JSON that `check_json` has accepted. Raises InvalidRequest.
-
-    In fields of the type Any, such as selectors, numbers keep all their digits.
-    """
+    """Decode JSON that `check_json` has accepted. Numbers in `Any` fields keep all digits. Raises InvalidRequest."""
     try:
         read: Callable[[bytes], T] = _reader(cast("Any", shape))
         return read(raw)

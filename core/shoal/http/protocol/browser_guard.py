@@ -1,12 +1,8 @@
 """Protects a node that has no tokens against requests from other sites' web pages.
 
-A browser lets any web page send requests to a node on 127.0.0.1. A node without tokens therefore refuses requests from
-pages of other origins. It also refuses unknown host names, to prevent DNS rebinding. In that attack, a site's name is
-pointed at 127.0.0.1, so that the browser treats the node as the site's own origin. The `Host` header still contains the
-site's name, which reveals the attack.
-
-A node with tokens needs no such checks, because other pages have no token. Pages from the origins in
-`http.allowed_origins` may use the node like any program (CORS).
+A browser lets any page send requests to 127.0.0.1, so the node refuses origins not listed in `http.allowed_origins`. It
+also refuses unknown `Host` names. This prevents DNS rebinding, in which a site points its own name at 127.0.0.1 to pass
+as the same origin. A node with tokens needs neither check, because other pages have no token.
 """
 
 from __future__ import annotations
@@ -29,10 +25,7 @@ _PREFLIGHT_S: Final = 600
 
 
 class Browsers:
-    """Checks the headers that only browsers send.
-
-    Requests without these headers come from other programs, and are allowed.
-    """
+    """Checks the headers that only browsers send. Requests without these headers are allowed."""
 
     def __init__(self, hosts: Iterable[str], origins: Iterable[str]) -> None:
         self._hosts = frozenset(hosts)

@@ -44,10 +44,9 @@ async def cancel(*tasks: asyncio.Task[Any]) -> None:
 
 
 async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
-    """Return the result of `work`, or `otherwise` if the server shuts down before `work` finishes.
+    """Return the result of `work`, or `otherwise` if the server shuts down first.
 
-    If the client disconnects, cancel `work` and raise ConnectionResetError. If the client's token is revoked, cancel
-    `work` and raise Unauthorized.
+    Cancels `work` and raises if the client disconnects (ConnectionResetError) or its token is revoked (Unauthorized).
     """
     task = asyncio.create_task(work)
     async with stop_signals(call) as ending:

@@ -106,8 +106,7 @@ class Connections(web.Server):
 class Connection(web.RequestHandler):
     """A connection with timeouts for slow request heads and for clients that stop reading their response.
 
-    To detect the start of a head, the connection counts parsed requests and responses. When the counts are equal,
-    incoming data belongs to the head of the next request.
+    Once every parsed request has had its response, any incoming data is taken to be the head of the next request.
     """
 
     __slots__ = (
@@ -201,8 +200,7 @@ class Connection(web.RequestHandler):
     def cancel_if_lost(self) -> None:
         """Arrange for the calling task to be cancelled if the client disconnects before the response.
 
-        Use this only for requests that change nothing. Raises ConnectionResetError if the client has already
-        disconnected.
+        Only for requests that change nothing. Raises ConnectionResetError if the client has already disconnected.
         """
         if self.transport is None:
             raise ConnectionResetError("the client disconnected before the response was sent")
@@ -256,8 +254,7 @@ class Connection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Respond with a problem document if a request is not valid HTTP, or if its handler crashed."""
         if isinstance(exc, ConnectionError):
-            # Drop the traceback. It forms a reference cycle that would keep the unsent body in memory until the next
-            # garbage collection.
+            # Drop the traceback: its reference cycle would keep the unsent body in memory until a GC run.
             raise exc.with_traceback(None)
         if request.writer.output_size > 0:
             raise ConnectionResetError("the response is truncated")
@@ -276,10 +273,7 @@ class Connection(web.RequestHandler):
             self._head_timer = self._loop.call_later(self._guard.header_timeout_s, self._check_head)
 
     def _check_head(self) -> None:
-        """Close the connection if a request's head is overdue.
-
-        The timer is reused across requests, because starting a timer for each request would be slow.
-        """
+        """Close the connection if a request's head is overdue. For speed, successive requests share one timer."""
         self._head_timer = None
         if not self._head_since:
             return

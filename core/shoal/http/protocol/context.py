@@ -90,9 +90,9 @@ class ServedStreams(Streams, Protocol):
         *,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """Like `tail`, but yields (events, head) pairs. The caller may clear each list of events.
+        """Follow events like `tail`, but yield (events, head) pairs. The caller may clear each list of events.
 
-        `head` is the store's last position once the tail has caught up, and None until then.
+        `head` is None while older events remain to be read, and the store's last position from then on.
         """
 
 
@@ -136,10 +136,7 @@ class ServedStore(Store, Protocol):
         """The position of the last event."""
 
     async def require_history(self, history: str) -> None:
-        """Raise OtherHistory if `history` is not the store's history id.
-
-        May also raise the errors of `read_barrier`.
-        """
+        """Raise OtherHistory if `history` is not the store's history id. Also raises like `read_barrier`."""
 
     async def require_reached(self, position: int, pointer: str) -> None:
         """Raise InvalidRequest if `position` is after the last event. May also raise the errors of `read_barrier`."""
@@ -293,10 +290,7 @@ class ServedCluster(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Diagnostics:
-    """The process's recent log lines, disk wear and certificates.
-
-    `certificates` maps the purpose of each certificate to a function that returns its current PEM.
-    """
+    """Recent log lines, disk wear, and a function for each certificate in use that returns its current PEM."""
 
     log: RecentLog = field(default_factory=RecentLog)
     wear: WearMeter = field(default_factory=WearMeter)
@@ -434,8 +428,7 @@ class Call:
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.
 
-        Read as microseconds, these timestamps fall in 1970. They are accepted only if the store has events from 1970
-        that the token may read.
+        Such a timestamp falls in 1970, so it is accepted only if the token can read events from that year.
         """
         await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 
@@ -445,10 +438,7 @@ class Call:
         return await self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
 
     async def decoded(self, shape: type[T], limits: Limits) -> T:
-        """Decode the request's body as `shape`.
-
-        Raises InvalidRequest, UnsupportedMediaType and the errors of `body`.
-        """
+        """Decode the body as `shape`. Raises InvalidRequest, UnsupportedMediaType and the errors of `body`."""
         raw, content_type = await self.body(), self.request.headers.get("Content-Type")
         if len(raw) <= LARGE_BYTES:
             return decode(raw, content_type, shape, limits)
@@ -467,10 +457,7 @@ class Call:
         return self.request.method == "HEAD"
 
     def complete(self, response: web.StreamResponse) -> None:
-        """Add the standard headers to a response: the store's history, `Vary`, and the CORS headers.
-
-        Headers that are already set are kept. Does nothing if the response's headers have been sent.
-        """
+        """Add the `Shoal-History`, `Vary` and CORS headers where missing, unless the headers were already sent."""
         if response.prepared:
             return
         headers, route = response.headers, self.route

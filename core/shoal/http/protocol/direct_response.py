@@ -1,7 +1,4 @@
-"""Writes the response to an append directly to the socket.
-
-aiohttp's response writer would account for a quarter of the time that the request takes.
-"""
+"""Writes an append's response directly to the socket. aiohttp's writer would take a quarter of the request's time."""
 
 from __future__ import annotations
 
@@ -17,8 +14,7 @@ from aiohttp.abc import AbstractStreamWriter
 class Reply(web.Response):
     """A small response that bypasses aiohttp's writer on keep-alive connections.
 
-    On other connections, aiohttp writes the response as usual. Headers are not escaped, so they must not contain
-    anything from the client's headers or body.
+    Headers are not escaped, so they must not contain anything from the client's headers or body.
     """
 
     def __init__(self, status: int, body: bytes, headers: Mapping[str, str]) -> None:

@@ -1,9 +1,7 @@
 """Writes the events of a live response without keeping them in memory for a client that has stopped reading.
 
-When the socket's buffer is full, unsent events are kept only briefly, and only within a memory budget that all live
-responses share. After that they are discarded, and the caller rereads them from the store when the client resumes
-reading. However large the events are, a stalled client therefore uses only its connection's buffer, and never delays
-another client.
+While the socket is full, unsent events are kept briefly, within a shared memory budget, and then discarded. The caller
+rereads them from the store when the client resumes. A stalled client thus costs only its connection's buffer.
 """
 
 from __future__ import annotations
@@ -68,20 +66,14 @@ class LiveWriter:
             await self._write(text)
 
     def require_whole(self) -> None:
-        """Abort the connection and raise ConnectionError if a block is only partly written.
-
-        The abort makes the client discard the partial block.
-        """
+        """If a block is half written, abort the connection so that the client drops it, and raise ConnectionError."""
         if self._offset:
             if self._request.transport is not None:
                 self._request.transport.abort()
             raise ConnectionResetError("an event was sent only in part")
 
     async def _hold(self, size: int) -> bool:
-        """Wait briefly for the socket to become writable, and return whether it did.
-
-        Waits only if the memory budget has room for `size` bytes of unsent blocks.
-        """
+        """Return whether the socket becomes writable soon. Waits only if the budget allows keeping `size` bytes."""
         if self._budget.free > (0 if self._is_reading else self._budget.reserved):
             self._budget.free -= size
             try:

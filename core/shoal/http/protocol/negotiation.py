@@ -39,10 +39,7 @@ def body_type(content_type: str | None, offers: tuple[str, ...] = PLAIN) -> str:
 
 @lru_cache(maxsize=256)
 def response_type(accept: str | None, offers: tuple[str, ...] = PLAIN) -> str:
-    """Return the offer that the Accept header ranks highest, preferring earlier offers on a tie.
-
-    Raises NotAcceptable.
-    """
+    """Return the offer that the Accept header ranks highest, or the earliest on a tie. Raises NotAcceptable."""
     if accept is None or accept.strip() in {"", "*/*"}:
         return offers[0]
     ranges = [_media_range(part) for part in accept.split(",") if part.strip()]

@@ -1,8 +1,4 @@
-"""Sends large responses in parts, and limits their total size in memory.
-
-Each client that reads slowly keeps its whole response in memory. Without a limit, many slow clients could exhaust the
-memory.
-"""
+"""Sends large responses in parts, and limits their total size so that slow clients cannot exhaust the memory."""
 
 from __future__ import annotations
 
@@ -93,7 +89,7 @@ class LiveBudget:
         self.reserved = _LIVE_BYTES // 2
         """The share of the budget kept for clients that are reading, so stalled clients cannot slow them down."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
-        """Limits how many tails read old events at once, so that reader threads remain free for other requests."""
+        """Limits how many live responses read old events at once, to keep reader threads free for other requests."""
 
 
 class Paced(web.StreamResponse):

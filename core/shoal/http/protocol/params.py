@@ -1,8 +1,7 @@
 """Parses query parameters and path segments strictly: a wrong value is refused, never adjusted.
 
-A route's parameters are the fields of a struct, which also describes them in the OpenAPI document. Each value arrives
-as text, is converted to its field's type, and is then checked against the struct's constraints. The conversion is
-stricter than msgspec's: it accepts `10` but not `1e1`, and `true` but not `1`.
+A route's parameters are the fields of a struct, which gives their types and constraints, and their OpenAPI description.
+Parsing is stricter than msgspec's: it accepts `10` but not `1e1`, and `true` but not `1`.
 """
 
 from __future__ import annotations

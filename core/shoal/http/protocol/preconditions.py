@@ -1,7 +1,6 @@
 """Preconditions of a request: `If-Match`, `If-None-Match` (RFC 9110, 13.1) and `expected_version`.
 
-A route refuses a request with a precondition that it does not support. Ignoring the precondition could perform the very
-action that the client wanted to prevent.
+An unsupported precondition is refused, because ignoring it could allow a write that the client wanted to prevent.
 """
 
 from __future__ import annotations
@@ -61,10 +60,7 @@ def status_of(request: web.BaseRequest, error: ShoalError) -> int | None:
 
 
 def expected_by_header(call: Call) -> int | None:
-    """Return the expected version that `If-Match` or `If-None-Match` sets for a write, or None.
-
-    Raises InvalidRequest.
-    """
+    """Return a write's expected version from `If-Match` or `If-None-Match`, or None. Raises InvalidRequest."""
     if not given(call.request):
         return None
     none_match = call.header(NONE_MATCH)
@@ -92,8 +88,7 @@ def _matched(call: Call) -> int | None:
 def page_headers(version: int) -> dict[str, str]:
     """Return the headers for a page of a stream: the stream's version as the ETag, and `Cache-Control: no-store`.
 
-    Caching is forbidden because the version changes only on an append. The version stays the same when old events are
-    removed or their times are corrected, so a cache that revalidated by ETag would keep serving a stale page.
+    Removing old events or correcting their times changes a page but not its ETag, so a cache would serve stale pages.
     """
     return {"ETag": f'"{version}"', "Cache-Control": "no-store"}
 

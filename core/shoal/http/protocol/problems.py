@@ -1,7 +1,4 @@
-"""Turns errors into RFC 9457 problem documents, with a table of the HTTP status for each error code.
-
-A test compares the table with the classes in `shoal.errors`, so that no error is missing from it.
-"""
+"""Turns errors into RFC 9457 problem documents, with a table of the HTTP status for each error code."""
 
 from __future__ import annotations
 

@@ -53,14 +53,11 @@ class Route(Generic[Q]):
     """The declaration of one HTTP method on one path.
 
     - `role`: the role that the token needs; None if no token is needed.
-    - `of_store`: the route belongs to a store. It is served below `/v1` for the store `main`, and below
-      `/v1/stores/{store}` for any store.
+    - `of_store`: the route is served below `/v1` for the store `main`, and below `/v1/stores/{store}` for any store.
     - `all_streams`: the route requires a token for all streams.
     - `by_leader`: only the leader handles the request; other nodes forward it.
-    - `explain_refusal`: called with the request body when the leader refuses a forwarded request with 400. It may raise
-      a clearer error, because a leader on an older release does not recognise new fields.
-    - `offers`: the media types to negotiate before the handler runs, so that a request has no effect if the client
-      would not accept the response. It is empty if the response has only one media type and is not live.
+    - `explain_refusal`: may raise a clearer error when a leader, perhaps of an older release, responds with 400.
+    - `offers`: the media types to negotiate, if any. This happens before the handler runs, so a 406 changes nothing.
     - `varies`: the response depends on the header `Accept`.
     - `names_store`: the path refers to a store, either by name or implicitly to `main`.
     """
@@ -138,10 +135,7 @@ class Router:
         return node
 
     def find(self, method: str, path: str) -> tuple[Route[Any], dict[str, str]]:
-        """Return the route and its path parameters, which are still percent-encoded.
-
-        Raises NotFound, MethodNotAllowed.
-        """
+        """Return the route and its path parameters, still percent-encoded. Raises NotFound, MethodNotAllowed."""
         node = self._root
         parameters: dict[str, str] = {}
         for segment in path.split("/")[1:]:

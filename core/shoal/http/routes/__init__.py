@@ -1,4 +1,1 @@
-"""The routes of the HTTP API, grouped by who calls them.
-
-Each module declares its routes in `ROUTES`, which `shoal.http.service` collects.
-"""
+"""The routes of the HTTP API, grouped by who calls them. `shoal.http.service` collects each module's `ROUTES`."""

@@ -1,4 +1,1 @@
-"""The routes for operators: health, metrics, diagnostics, backups, alarms and the cluster.
-
-Most of them concern the whole node.
-"""
+"""The routes for operators: health, metrics, diagnostics, backups, alarms and the cluster."""

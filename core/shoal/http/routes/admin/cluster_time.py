@@ -51,8 +51,7 @@ class TimeOnBoard(msgspec.Struct, frozen=True):
 class EventsAhead(msgspec.Struct, frozen=True):
     """A store's events whose timestamps are in the future, because they were stored while a clock was wrong.
 
-    `from_position` and `to_position` are the positions of the first and the last such event. `until` is the time of the
-    last such event.
+    These events range from `from_position` to `to_position`. `until` is the time of the last one.
     """
 
     store: str

@@ -28,10 +28,9 @@ class Rights(msgspec.Struct, frozen=True):
 
 
 class BoardDetails(msgspec.Struct, frozen=True):
-    """The board's data size, disk wear and certificates.
+    """The size of the journal and databases (`data_bytes`), the disk wear and the certificates of a board.
 
-    `firmware` is true if the board runs shoal's firmware and so serves `/v1/device`. `data_bytes` is the size of the
-    journal and the databases.
+    `firmware` is true if the board runs shoal's firmware and so serves `/v1/device`.
     """
 
     firmware: bool

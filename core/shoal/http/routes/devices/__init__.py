@@ -1,4 +1,1 @@
-"""The routes that concern hardware.
-
-They forward requests to the agent of this board, and serve microcontrollers.
-"""
+"""The routes that forward requests to this board's agent, and those that serve microcontrollers."""

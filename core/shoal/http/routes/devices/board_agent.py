@@ -1,7 +1,4 @@
-"""Routes that manage the board.
-
-`shoald` checks access and forwards each request to the board's agent, which serves the same routes.
-"""
+"""Routes that manage the board. `shoald` checks access, then forwards each request to the board's agent."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Routes that microcontrollers call, and routes that administer microcontrollers.
-
-A microcontroller signs its requests instead of sending a token.
-"""
+"""Routes that microcontrollers call (with a signature instead of a token), and routes that administer them."""
 
 from __future__ import annotations
 

@@ -58,10 +58,7 @@ E = TypeVar("E")
 """The type of an event in a request: SentEvent in JSON, SentValue in CBOR."""
 
 _ARRAY_DEPTH: Final = 2
-"""How many JSON levels surround a payload in the body `[event]`.
-
-The body `{"events": [event]}` has one more level, and the body of `/append` has three more.
-"""
+"""The JSON nesting depth of a payload in the body `[event]`. `{"events": [...]}` adds 1, and `/append` adds 3."""
 
 _CONFLICTS: Final = (
     WrongExpectedVersion,
@@ -245,10 +242,7 @@ def _events(
 def _writes(
     raw: bytes, content_type: str | None, limits: Limits, ids: EventIds, access: Access
 ) -> tuple[list[Write], Condition | None, list[int | None], bool | None]:
-    """Decode and validate the body of a multi-stream append. Raises Forbidden.
-
-    Returns the writes, the condition, each write's `reuse_ids`, and `skip_known`.
-    """
+    """Validate a multi-stream append. Return its writes, condition, `reuse_ids` and `skip_known`. Raises Forbidden."""
     sent = _read_writes(raw, content_type, limits)
     _check_writes(sent, limits, access)
     writes = [_write(write, limits, ids, f"/writes/{index}") for index, write in enumerate(_parts(sent))]
@@ -346,7 +340,7 @@ def _propose(sent: SentEvent | SentValue, new_id: bytes, limits: Limits) -> Prop
     if isinstance(sent, SentValue) or sent.data_base64 is not None or sent.data_content_type is not None:
         return prepare(_new_event(sent), limits, new_id)
     if sent.data is UNSET:
-        _refuse_data("an event needs either data or data_base64")
+        _refuse_data("an event needs either `data` or `data_base64`")
     metadata = None if sent.metadata is UNSET else bodies.sent_metadata(sent.metadata)
     return propose(
         sent.event_type,
@@ -370,10 +364,10 @@ def _new_event(sent: SentEvent | SentValue) -> NewEvent:
         metadata = None if raw is None else Raw(raw)
     if sent.data_base64 is not None:
         if data is not UNSET:
-            _refuse_data("an event may have data or data_base64, not both")
+            _refuse_data("an event may have `data` or `data_base64`, not both")
         data = _from_base64(sent.data_base64)
     elif data is UNSET:
-        _refuse_data("an event needs either data or data_base64")
+        _refuse_data("an event needs either `data` or `data_base64`")
     elif declared is not None and not isinstance(data, bytes) and check_media_type(declared) is None:
         declared = None
     metadata = None if metadata is UNSET else metadata

@@ -25,8 +25,7 @@ _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE)
 class EventsRead(ReadQuery, frozen=True, kw_only=True):
     """Returns events of all streams in the order of their positions, beginning after the position `after`.
 
-    System streams, whose ids begin with `$`, are included only with `system`, or if `stream_pattern`
-    begins with `$`.
+    System streams (`$...`) are included only if `system` is true or `stream_pattern` begins with `$`.
     """
 
     after: Position | None = None

@@ -27,7 +27,7 @@ _Before = Annotated[
 EVENTS_AT_ONCE: Final = 100_000
 """The maximum number of events that one request removes from many streams, so that the request does not time out."""
 HIDDEN: Final = "(subscriptions that the token may not use)"
-"""Replaces the names of subscriptions that the token may not use in `held_by`, the list of what blocks a removal."""
+"""A placeholder in `held_by` (the subscriptions that block a removal) for names that the token may not see."""
 
 
 class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

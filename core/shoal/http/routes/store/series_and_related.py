@@ -66,9 +66,8 @@ class SeriesPoint(msgspec.Struct, frozen=True):
 class SeriesPoints(msgspec.Struct, frozen=True):
     """The intervals that have values. If `sampled` is true, there were too many events, and only a sample was read.
 
-    Two more fields appear if the range has events, but none of them has a number in the requested field.
-    `events_without_value` is then the number of events, and `numeric_fields` lists some numeric fields of the last
-    event.
+    If no event in the range has a number in the requested field, `events_without_value` counts the events, and
+    `numeric_fields` suggests some fields of the last event to use instead.
     """
 
     points: list[SeriesPoint]
@@ -129,7 +128,9 @@ async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
     ids = {"correlation_id": query.correlation_id, "causation_id": query.causation_id}
     given = [Relation(key, value) for key, value in ids.items() if value is not None]
     if len(given) != 1:
-        raise InvalidRequest("give exactly one of correlation_id and causation_id", pointer="correlation_id")
+        raise InvalidRequest(
+            "give exactly one of `correlation_id` and `causation_id`", pointer="correlation_id"
+        )
     scope = Scope(call.access.patterns, call.access.names_system(None))
     page = await call.store.scans.related(
         given[0], scope, query.after, call.page_limit(query.limit), query.direction
