@@ -1,8 +1,4 @@
-"""Verifies that the data on disk is still exactly what was stored.
-
-The verification covers the journal's records and segments, the catalogue and each store's rows, and reports where any
-damage is. A journal that is ahead of the databases is not a problem, because the next start applies the extra entries.
-"""
+"""Verifies the journal, the catalogue and each store's rows on disk, and reports where any damage is."""
 
 from __future__ import annotations
 
@@ -28,10 +24,7 @@ from shoal.storage.transfer.install import pending_install
 __all__ = ["Verification", "verify", "verify_file"]
 
 Progress = Callable[[str, int], None]
-"""A callback that receives the kind of item being verified and the count so far.
-
-It may raise to end the verification.
-"""
+"""A callback that receives the kind of item being verified and the count so far. It may raise to cancel."""
 
 _UNREADABLE = (apsw.CorruptError, apsw.NotADBError, apsw.CantOpenError)
 
@@ -120,8 +113,7 @@ def verify_file(
 ) -> None:
     """Verify one store's file on a separate connection, and add any problems to `found`.
 
-    If the node is `running`, SQLite's integrity check runs only on small files. On a large file the check would take
-    long and prevent WAL truncation.
+    If `running` is true, large files skip SQLite's integrity check, which would block WAL truncation for too long.
     """
     try:
         connection = open_connection(path, cache_bytes=8 * 1024 * 1024, vfs=vfs, read_only=True)

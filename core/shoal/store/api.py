@@ -283,7 +283,7 @@ class Streams(Protocol):
     ) -> AsyncIterator[Event | CaughtUp]:
         """Yield the stored events after position `after`, and then new events as they are appended.
 
-        If `after` is None, the tail begins at `selection.since`, or with the next new event if that is not set. No
+        If `after` is None, reading begins at `selection.since`, or with the next new event if that is not set. No
         event is missed or repeated, even if the caller is slow. `CaughtUp` is yielded once, after the last stored
         event. With `stream_id`, only events of that stream are yielded, and StreamTombstoned is raised if the stream is
         deleted permanently. `history` works as in `read_events`.
@@ -703,7 +703,7 @@ class Store(Protocol):
 
     @property
     def history(self) -> str:
-        """The id of the history that the store's positions belong to. Save this id with every position you save.
+        """The id of the store's event history. A saved position is valid only under the same id, so save both.
 
         A new history begins whenever the store may have lost acknowledged events: when it is restored from a backup,
         recovered on a single node, or dropped and created again. A remote store returns "" until its first response.

@@ -1,9 +1,7 @@
 """Private documents, in which the leader keeps internal state. They are replicated, but hidden from clients.
 
-A document is stored as a snapshot, so it takes up no position in the store. Its id begins with `PRIVATE_PREFIX`, which
-no client may use. The secrets of a document are stored as the snapshot's metadata, which backups leave out. A delayed
-save must not replace a newer save. To prevent that, `PrivateDocument` orders saves by the leader's term, and
-`RevisedDocuments` uses compare-and-set.
+A document is stored as a stream snapshot under an id that begins with `PRIVATE_PREFIX`. Its secrets are stored as the
+snapshot's metadata, which backups leave out.
 """
 
 from __future__ import annotations
@@ -30,9 +28,8 @@ _NOT_LEADER: Final = "this node is no longer the leader: try again"
 class PrivateDocument:
     """A JSON document of the leader. An instance is valid for a single Raft term. Call `load` first.
 
-    A deposed leader forwards its queued commands to the new leader, so a save can arrive late and must not replace a
-    newer save. Each leader therefore saves under a higher version than all earlier leaders, and `load` reads only the
-    highest version.
+    A former leader's save can arrive late, and must not replace a newer save. Each leader therefore saves under a
+    higher version than all earlier leaders, and `load` reads only the highest version.
     """
 
     def __init__(self, context: StoreContext, name: str) -> None:
@@ -60,8 +57,7 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # Save under the highest existing version plus the Raft term. The term alone could be too low a version, because
-        # restoring a backup resets the term.
+        # The term alone could be lower than an existing version, because restoring a backup resets the term.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -79,10 +75,7 @@ class PrivateDocument:
 
 
 class Item(NamedTuple):
-    """An item of a collection: its content and its secrets, both as JSON.
-
-    An item that was restored from a backup has no secrets.
-    """
+    """The content and secrets of a collection's item, as JSON. An item restored from a backup has no secrets."""
 
     content: bytes
     secrets: bytes | None
@@ -91,13 +84,9 @@ class Item(NamedTuple):
 class PrivateCollection:
     """The leader's replicated map of named items. An instance is valid for a single Raft term.
 
-    Call `load` first, and never run two `save` calls at once. The storage depends on the cluster's feature level:
-
-    - Below level `separate_from`, all items share one document.
-    - From that level on, each item has its own document, called a slot: `<name>/0`, `<name>/1` and so on.
-
-    Removing an item empties its slot but does not delete the slot, so that a former leader's late save cannot bring the
-    item back. Empty slots are reused. Loading stops at the first slot that was never saved.
+    Call `load` first, and never run two `save` calls at once. Below feature level `separate_from`, all items share one
+    document. From that level on, each item has its own document, called a slot: `<name>/0`, `<name>/1` and so on. A
+    removed item leaves an empty, reusable slot, so that a former leader's late save cannot bring the item back.
     """
 
     def __init__(self, document: Callable[[str], PrivateDocument], name: str, separate_from: int) -> None:
@@ -127,8 +116,8 @@ class PrivateCollection:
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # A former leader may have saved a new item to the lowest free slot, and that save may still arrive. Use the
-        # same slot for the next new item. This supersedes the late save, so no item can end up in two slots.
+        # A former leader's save of a new item may still arrive in the lowest free slot. Put the next new item there
+        # too. Our save then overrides the late one, so the same item cannot end up in two slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
@@ -169,7 +158,7 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        # Check the term again. If it has changed, the slot loaded above would wrongly accept this outdated save.
+        # If the term changed during the load above, the slot belongs to the new term and would accept this stale save.
         if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
@@ -198,10 +187,7 @@ Decode = Callable[[bytes | None, bytes | None], T]
 
 
 class Revision(NamedTuple, Generic[T]):
-    """One revision of a document. `number` is 0 if the document was never saved.
-
-    `value` is shared between callers, and must not be modified.
-    """
+    """One revision of a document. `number` is 0 if it was never saved. `value` is shared, so do not modify it."""
 
     document_id: str
     number: int
@@ -210,10 +196,9 @@ class Revision(NamedTuple, Generic[T]):
 
 
 class RevisedDocuments:
-    """The documents of one store that are updated by compare-and-set, optionally atomically with an append.
+    """The documents of one store that are updated by compare-and-set on their revision number.
 
-    A document's revision is the version of the snapshot that stores it. A save that is based on an older revision is
-    refused. Every loaded document stays in memory, so callers must limit the number of documents.
+    Every loaded document stays in memory, so callers must limit the number of documents.
     """
 
     def __init__(self, context: StoreContext) -> None:
@@ -221,10 +206,7 @@ class RevisedDocuments:
         self._loaded: dict[str, Revision[Any]] = {}
 
     async def load(self, name: str, decode: Decode[T]) -> Revision[T]:
-        """Return the latest revision of the document that this node knows. Raises Unavailable.
-
-        The revision is cached until the document changes.
-        """
+        """Return the latest revision that this node knows, from the cache if possible. Raises Unavailable."""
         context, document_id = self._context, PRIVATE_PREFIX + name
         found = self._loaded.get(document_id)
         if found is None or found.number < context.memory.revisions.get(document_id, 0):

@@ -89,10 +89,7 @@ class LocalStore:
         await self.close()
 
     async def close(self) -> None:
-        """Close the store, and the node if it was opened only for this store.
-
-        A second call waits for the first one. Closing continues even if the caller is cancelled.
-        """
+        """Close the store, and the node if it was opened only for this store. Cancellation does not stop this."""
         if self.on_close is None or self._context.is_inherited:
             return
         if self._closing is None:

@@ -1,7 +1,4 @@
-"""Removes old events automatically. The leader evaluates the policies every few seconds and proposes the removals.
-
-Followers never remove events by their own clocks. Each removal is a replicated command, as if a user had requested it.
-"""
+"""Removes old events automatically. Every few seconds, the leader evaluates the policies and proposes removals."""
 
 from __future__ import annotations
 
@@ -32,10 +29,7 @@ PAUSE_FACTOR: Final = 20
 """The pause after an evaluation of the policies is at least this many times as long as the evaluation took."""
 MIN_EVENTS: Final = 1_000
 MIN_FRACTION: Final = 16
-"""A removal needs at least MIN_EVENTS events, or at least 1/MIN_FRACTION of the events in the stream.
-
-Smaller removals are postponed, because each removal causes disk writes.
-"""
+"""To save disk writes, a removal waits until it covers MIN_EVENTS events or 1/MIN_FRACTION of the stream."""
 
 HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
@@ -47,10 +41,7 @@ _log = logging.getLogger("shoal.store")
 
 
 class _Found(NamedTuple):
-    """The events that a policy removes from one stream.
-
-    `recent` is the first version that the age limit alone would keep.
-    """
+    """The events that a policy removes from one stream. `recent` is the first version within the age limit."""
 
     stream_id: str
     surplus: Surplus
@@ -68,10 +59,7 @@ class LocalRetention(Retention):
         self._took_s = 0.0
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
-        """Whether the clock was synchronised at the last `_log_wait` message.
-
-        None unless removal by age is waiting for a reliable clock.
-        """
+        """Whether the clock was synchronised when `_log_wait` last logged. None unless waiting for the clock."""
         self._timer = self._loop.call_later(INTERVAL_S, self._poll)
 
     async def set(

@@ -1,13 +1,8 @@
 """A block range index on event times, which serves time filters without an index entry per event.
 
 Event times mostly grow with positions. The table `clock_block` stores the lowest and highest time of each full block of
-1,024 positions, and a read scans only the blocks that can match.
-
-These blocks have no row, and are scanned event by event with a limit per page:
-
-- the latest block, until it is full
-- all blocks in a file at feature level 1
-- older blocks, for a while after the feature level was raised
+1,024 positions, and a read scans only the blocks that can match. Blocks that are not indexed are always scanned: the
+latest block, all blocks at feature level 1, and older blocks for a while after that level was raised.
 """
 
 from __future__ import annotations
@@ -30,10 +25,7 @@ BLOCK: Final = 1_024
 STEP_BLOCKS: Final = 8
 """The number of older blocks indexed per commit. Indexing that many takes the writer thread a few milliseconds."""
 SCAN_POSITIONS: Final = 20_000
-"""The maximum number of positions that one page scans in blocks where each event's time must be checked.
-
-The page's `next` cursor points past the scanned positions.
-"""
+"""The most positions that one page scans in blocks where each event's time must be checked."""
 
 _READING_US: Final = (  # SQL version of shoal.model.time.event_time.happened_us
     f"CASE WHEN e.reading_us BETWEEN {FIRST_US} AND {LAST_US} THEN e.reading_us ELSE e.epoch_us END"
@@ -43,10 +35,7 @@ _CORRECTIONS: Final = f"(SELECT value FROM meta WHERE key = '{CORRECTIONS}')"  #
 
 
 def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
-    """Return SQL for `time_us` shifted by each clock correction that overlaps positions `first` to `last`.
-
-    SQLite checks only once per statement whether the store has any corrections.
-    """
+    """Return SQL for `time_us`, shifted by each clock correction that overlaps positions `first` to `last`."""
     return (
         f"({time_us} + CASE WHEN {_CORRECTIONS} IS NULL THEN 0 ELSE (SELECT ifnull(sum({shift_us}), 0) "  # noqa: S608
         f"FROM json_each({_CORRECTIONS}) c WHERE c.value ->> 1 <= {last} AND c.value ->> 2 >= {first}) END)"
@@ -56,10 +45,7 @@ def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
 CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", "e.position")
 """SQL for the time of an event according to the nodes' clocks, with the current corrections applied."""
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
-"""SQL for the time that the sender gave to an event, or `CLOCK_US` if it gave none.
-
-Valid only for files that have the `occurred_us` column.
-"""
+"""SQL for an event's time as given by its sender, or else `CLOCK_US`. Needs the `occurred_us` column."""
 
 # `clock_block` stores uncorrected times. A clock correction may apply to only part of a block, so widen the block's
 # time range to cover both the corrected and the uncorrected times.
@@ -180,10 +166,7 @@ def _between(low: int, high: int) -> list[PositionRange]:
 def _of_blocks(
     connection: apsw.Connection, span: Span, low: int, high: int, *, backward: bool
 ) -> Iterator[PositionRange]:
-    """Like `candidate_ranges`, but only for positions in indexed blocks.
-
-    Adjacent blocks that lie entirely within `span` are merged into one range.
-    """
+    """Like `candidate_ranges`, but only for indexed blocks. Merges adjacent blocks that lie wholly in `span`."""
     order = "DESC" if backward else "ASC"
     sql = f"SELECT block, {_LIES_IN} FROM clock_block WHERE block BETWEEN :first AND :last AND "  # noqa: S608
     first, last = low // BLOCK, high // BLOCK

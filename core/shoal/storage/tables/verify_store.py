@@ -1,8 +1,7 @@
 """Verifies one store's file by recomputing its hash chains, digests, tag index, counts and positions.
 
-The file is read in slices, each in its own read transaction, so a long verification does not pin the WAL and can be
-cancelled between slices. Appends may continue meanwhile: event rows never change, and newer rows are left to the next
-verification.
+The file is read in slices, each in its own transaction, so that a long verification does not pin the WAL. Events that
+are appended meanwhile are left to the next verification.
 """
 
 from __future__ import annotations
@@ -220,7 +219,9 @@ class StoreVerifier:
                 f"(SELECT count(*) FROM stream WHERE tombstoned) + (SELECT count(*) FROM {self._deletion})"
             ).fetchone()
         if last > head or (last < head and not removable):
-            self._found.add(self._where, f"the last event is at position {last}, the head says {head}")
+            self._found.add(
+                self._where, f"the last event is at position {last}, but the stored head is {head}"
+            )
         if removable:
             return  # removed events leave gaps in the positions
         expected = 0
@@ -293,10 +294,7 @@ class StoreVerifier:
                 self._tag_sum = self._tag_sum + _pair_hash(tag, position) & _SUMS
 
     def _tags(self) -> None:
-        """Check the tag index against the events.
-
-        Checksums of the (tag, position) pairs are compared first. Individual pairs are compared only if those differ.
-        """
+        """Check the tag index against the events, by checksum first and row by row only on a mismatch."""
         total = 0
         sql = (
             "SELECT x.tag, x.position, g.name FROM tagged x LEFT JOIN tag g ON g.id = x.tag "
@@ -310,10 +308,7 @@ class StoreVerifier:
             self._find_wrong_tags()
 
     def _find_wrong_tags(self) -> None:
-        """Report each (tag, position) pair that is in the events but not in the tag index, or the reverse.
-
-        Deletions in progress cause no false reports, because an event and its index entries are removed together.
-        """
+        """Report each (tag, position) pair that is in the events but not in the tag index, or the reverse."""
         events = "SELECT e.position, e.tags FROM event e WHERE e.position > ? AND e.tags IS NOT NULL ORDER BY 1 LIMIT ?"
         for rows in self._slices(events, (0,), 1):
             with self._snapshot() as execute:
@@ -348,7 +343,7 @@ class StoreVerifier:
     def _subscriptions(self) -> None:
         if not self._has_subscriptions():
             return
-        # The key is (name, 0) and paging starts after ("", -1), so even a row whose name was corrupted to "" is read.
+        # Paging starts before the empty name, so that a row whose name was corrupted to "" is read too.
         sql = (
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"

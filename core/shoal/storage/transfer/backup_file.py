@@ -41,8 +41,9 @@ T = TypeVar("T")
 class BackupHead(msgspec.Struct, frozen=True, array_like=True):
     """The header of a backup file.
 
-    `history` identifies the history of events. Positions from different histories cannot be compared. In an incremental
-    backup, `base` and `base_name` are the digest and the name of the previous file. In a full backup both are empty.
+    `history` is the id of the backed-up event history. Positions are comparable only under the same id. `base` and
+    `base_name` are the digest and name of the file that an incremental backup continues, and are empty in a full
+    backup.
     """
 
     release: str
@@ -96,7 +97,7 @@ def decode_since(text: str) -> Since:
         return _since_decoder.decode(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     except ValueError as error:
         raise InvalidRequest(
-            "since must come from `shoal backup --after FILE`: leave it out for a whole backup",
+            "`since` must come from `shoal backup --after FILE`: leave it out for a whole backup",
             pointer="since",
         ) from error
 
@@ -150,11 +151,10 @@ def _framed(content: bytes) -> bytes:
 
 
 class BackupFile:
-    """A backup file that is complete and undamaged. The constructor reads the whole file to verify it.
+    """A backup file that the constructor has read in full and verified.
 
-    `progress` is called with the size in bytes of each piece that is read. Raises InvalidRequest if the file is not a
-    backup, and StorageError if the file is damaged or from a later release. Both errors name the file. May also raise
-    OSError.
+    `progress` is called with the size in bytes of each piece read. Raises InvalidRequest if the file is not a backup,
+    StorageError if it is damaged or from a later release, and OSError.
     """
 
     def __init__(self, path: Path, progress: Callable[[int], None] = lambda _: None) -> None:

@@ -202,10 +202,7 @@ def encode_cursor(stores: Sequence[StoreAt]) -> bytes:
 
 
 def decode_cursor(cursor: bytes | None) -> dict[tuple[str, int], StoreAt]:
-    """Decode a receiver's cursor into its progress in each store. Raises TransferRefused.
-
-    If `cursor` is None, the result is empty.
-    """
+    """Decode a receiver's cursor into its progress in each store (empty for None). Raises TransferRefused."""
     if cursor is None:
         return {}
     try:
@@ -269,8 +266,5 @@ def digest_of(connection: apsw.Connection, table: str) -> bytes:
 
 
 def whole_digest(state: TransferState, ends: Sequence[TableEnd]) -> bytes:
-    """Return the digest of the whole transferred state.
-
-    Events are covered indirectly, by the hash chain values that the stream tables contain.
-    """
+    """Return the digest of the whole transfer. It covers the events through the hash stored with each stream."""
     return sha256(_encode((state, tuple(ends)))).digest()

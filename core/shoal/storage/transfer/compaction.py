@@ -1,9 +1,7 @@
 """Compacts the database files that shoal's first release created, which cannot shrink in place.
 
 When a file is largely free space, all databases are copied to new files that can shrink. Appends continue meanwhile.
-The copy catches up by replaying the journal (the Raft log), so the writer thread only has to replay the last few
-entries and switch to the copy. Once `write_intent` has returned, the switch survives a power cut
-(shoal.storage.transfer.install).
+The copy catches up by replaying the journal (the Raft log), and then replaces the old files atomically (see `install`).
 """
 
 from __future__ import annotations
@@ -36,10 +34,7 @@ _log = logging.getLogger("shoal.node")
 
 
 class Compaction:
-    """Compacts one node's databases when needed.
-
-    Another task can hold the `undisturbed` lock to keep the files from being replaced.
-    """
+    """Compacts one node's databases when needed. Hold the `undisturbed` lock to keep the files from being replaced."""
 
     def __init__(
         self,
@@ -115,8 +110,7 @@ class Compaction:
         if not self._next_generation.acquire(blocking=False):
             return
         if self._free_space.full is not None:
-            # The disk is full and appends are already refused. Compaction frees space, so it may use the reserved
-            # space.
+            # The disk is full, and compaction will free space, so it may use the reserved space.
             self._free_space.release_reserve()
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:

@@ -1,9 +1,7 @@
 """Sends a Raft snapshot: reads the databases as chunks, without a dump file and without blocking the writer.
 
-Events are immutable, so they are sent in position order, in short reads, while the node keeps working. All other tables
-must reflect a single log entry. To achieve that, `Exporter.hold` runs on the writer thread directly after a commit
-(`Writer.commit_and`). It opens a read transaction on each database before anything else can commit. These transactions
-give a consistent view of all files, and the writer continues immediately.
+Events are immutable, so they are sent first, in many short reads. All other tables must reflect a single log entry. For
+those, `Exporter.hold` opens a read transaction on every database between two commits.
 """
 
 from __future__ import annotations
@@ -55,12 +53,9 @@ CAUGHT_UP_EVENTS = 5_000
 class Exporter:
     """One transfer to one receiver. Call `begin`, `events`, `hold`, `rest` and `close`, in that order.
 
-    All methods except `hold` run on a worker thread, one call at a time, and the caller pulls the chunks. After `hold`,
-    the WALs cannot be truncated until `rest` finishes or `close` is called. The caller must therefore call `close` if
-    the receiver stalls for some seconds; the receiver later resumes from its cursor.
-
-    An `anonymous` transfer is for a backup. It omits the cluster id, the node id, the members, and the secrets of
-    private documents (shoal.store.documents).
+    All methods except `hold` run on a worker thread, one at a time. `hold` blocks WAL truncation until `rest` finishes,
+    so call `close` if the receiver stalls. With `anonymous`, which backups use, the transfer omits the cluster id, the
+    node id, the members, and the secrets of private documents (shoal.store.documents).
     """
 
     def __init__(self, engine: Engine, *, anonymous: bool = False) -> None:
@@ -111,10 +106,9 @@ class Exporter:
                     yield chunk
 
     def hold(self) -> None:
-        """Pin the state that was just committed, so that `rest` can read it.
+        """Pin the state that was just committed, so that `rest` can read it. Must run on the writer thread.
 
-        Must run on the writer thread, so that no entry is applied meanwhile. Raises StorageError if a database has
-        uncommitted changes, and TooBusy if the schemas differ from those in the manifest.
+        Raises StorageError if a database has uncommitted changes, and TooBusy if a schema has changed since `begin`.
         """
         engine = self._engine
         if engine.oldest_committed != engine.applied_index:
@@ -186,8 +180,7 @@ class Exporter:
     def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
         """Choose the position at which a store's transfer starts.
 
-        Normally the transfer resumes after the receiver's last event. It starts from the beginning only if this node
-        has a different event at that position. A missing event was merely deleted, so the transfer can still resume.
+        This is the position of the receiver's last event, or 0 if this node has a different event at that position.
         """
         connection = self._connection(self._engine.file_of(name, created_index))
         had = there.get((name, created_index), StoreAt(name, created_index))
@@ -250,10 +243,7 @@ class Exporter:
         return configuration, int(meta["configuration_index"])
 
     def _file(self, store: StoreAt) -> Path:
-        """Return the path of the store's database file.
-
-        After `hold`, this is the pinned file, even if compaction has replaced it since.
-        """
+        """Return the path of the store's database file, or after `hold` the path that `hold` pinned."""
         return self._held_files.get(store.key) or self._engine.file_of(*store.key)
 
     def _connection(self, path: Path) -> apsw.Connection:

@@ -43,11 +43,9 @@ from shoal.storage.transfer.install import Install, complete, write_intent
 class Importer:
     """One incoming transfer, which may span reconnects and restarts. Use it from one thread at a time.
 
-    `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull if there is no
-    space. Both errors leave the databases in use unchanged. After any other error the node must stop.
-
-    The `replaces` argument is the name of the set of database files to replace. It defaults to the set in use, so it is
-    needed only for a new data directory that has no databases yet.
+    `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull. Both errors
+    leave the databases in use unchanged. After any other error the node must stop. `replaces` names the set of database
+    files to replace (default: the set in use).
     """
 
     def __init__(
@@ -99,8 +97,7 @@ class Importer:
     def feed(self, chunk: bytes, *, events_only: bool = False) -> None:
         """Process the next chunk. After an error, only the first chunk of a transfer is accepted.
 
-        With `events_only`, only events are imported; the other tables and the end marker are skipped. Use this option
-        when a later transfer will supply those tables.
+        With `events_only`, all other tables are skipped, and a later transfer must supply them.
         """
         try:
             with self._refusing():
@@ -138,8 +135,7 @@ class Importer:
         try:
             yield
         except (apsw.Error, OSError) as error:
-            # SQLite may have rolled back by itself. Our rollback then fails too, and the real error is in
-            # `__context__`.
+            # If SQLite has already rolled back, our rollback fails too, and the real error is in `__context__`.
             causes = (error, error.__context__)
             if any(cause is not None and is_disk_full(cause) for cause in causes):
                 raise self._full() from error
@@ -215,9 +211,8 @@ class Importer:
     def finish(self, journal: Journal) -> tuple[int, int]:
         """Verify, sync and install the received databases. Returns the index and term of their last entry.
 
-        Close the old databases first; their uncommitted changes are no longer needed. Afterwards the journal continues
-        from the returned entry, and may keep any later entries. After DiskFull or TransferRefused the old databases can
-        be reopened unchanged.
+        Close the old databases first. After DiskFull or TransferRefused they can be reopened unchanged. After success,
+        the journal continues from the returned entry.
         """
         state = self._require_complete()
         if state.index < journal.first_index - 1:
@@ -245,10 +240,7 @@ class Importer:
         return state.index, state.term
 
     def seal(self) -> TransferState:
-        """Verify, sync and close the received databases, and return the transfer's `TransferState`.
-
-        Raises TransferRefused, DiskFull.
-        """
+        """Verify, sync and close the received databases, and return their state. Raises TransferRefused, DiskFull."""
         state = self._require_complete()
         with self._refusing():
             self._verify(state)
@@ -291,10 +283,9 @@ def understands(manifest: Manifest) -> bool:
 
 
 class ManifestOnly:
-    """Takes the place of `Importer` on a witness, which has no databases.
+    """Takes the place of `Importer` on a witness, which is a voting member without databases.
 
-    A witness uses only the manifest, to learn where its journal must restart. The entries that the witness skips still
-    exist on other members; see docs/design/raft.md.
+    A witness reads only the manifest, to learn at which entry its journal must restart (see docs/design/raft.md).
     """
 
     def __init__(self, manifest: Manifest) -> None:

@@ -75,8 +75,7 @@ class Incoming:
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
         marks = ",".join("?" * self._columns[table])
-        # The sender may have deleted an event after sending it, and then reused its id. REPLACE drops the deleted
-        # event.
+        # If the sender deleted an event after sending it and reused its id, REPLACE drops the deleted event.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
         with self.connection:  # insert all rows or none
             self.connection.executemany(sql, rows)
@@ -88,7 +87,7 @@ class Incoming:
         return digest_of(self.connection, table)
 
     def put_identity(self, cluster_id: str, incarnation: bytes) -> None:
-        """Write this node's cluster id and incarnation to the file, because the sender omits them."""
+        """Write this node's cluster id and data directory id (`incarnation`), which the sender omits."""
         self._begin()
         own = {"cluster_id": cluster_id, "incarnation": incarnation.hex()}
         digest = meta_digest({**self._meta(), **own})
@@ -170,10 +169,7 @@ class IncomingStore(Incoming):
         return (0, b"") if row is None else (int(row[_POSITION_COLUMN]), mark_of(row))
 
     def begin_after(self, after: int) -> None:
-        """Prepare to receive the events that follow position `after`.
-
-        `after` must be the last stored position, or 0 to discard the stored events and start over.
-        """
+        """Prepare to receive events after position `after`: the last stored position, or 0 to start over."""
         self._last = self.last()[0]
         if after == 0 and self._last:
             self._begin()

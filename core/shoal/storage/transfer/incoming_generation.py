@@ -25,10 +25,7 @@ StoreKey = tuple[str, int]
 
 
 class IncomingGeneration:
-    """The database files being built from a Raft snapshot. Committed events survive a crash.
-
-    The catalogue lists the store files that have been created so far.
-    """
+    """The database files being built from a Raft snapshot. Committed events survive a crash."""
 
     def __init__(self, files: Files, places: Places, replaces: str, *, vfs: str | None) -> None:
         self._files = files
@@ -87,10 +84,7 @@ class IncomingGeneration:
         return IncomingCatalog(self.directory / CATALOG, CATALOG_MIGRATIONS[:schema], vfs=self._vfs)
 
     def open_store(self, key: StoreKey, schema: int) -> IncomingStore:
-        """Return a store's database, and create it at schema version `schema` if it does not exist.
-
-        Raises TransferRefused if `key` is invalid.
-        """
+        """Return a store's database, creating it at version `schema` if needed. Raises TransferRefused."""
         found = self.stores.get(key)
         if found is None:
             name, created_index = key
@@ -121,10 +115,7 @@ class IncomingGeneration:
         return self.stores[key]
 
     def database(self, name: str) -> Incoming:
-        """Return the database of the named store, or the catalogue if `name` is `CATALOG_STORE`.
-
-        Raises TransferRefused if there is no such database.
-        """
+        """Return the database of the named store, or the catalogue for `CATALOG_STORE`. Raises TransferRefused."""
         if name == CATALOG_STORE:
             return self.catalog
         for (each, _), store in self.stores.items():

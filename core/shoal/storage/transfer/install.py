@@ -20,10 +20,7 @@ from shoal.storage.journal.journal import Journal
 
 INSTALL = "INSTALL"
 HOLLOW = "HOLLOW"
-"""The name of a marker file.
-
-It means that the databases were quarantined, and the node awaits a copy from the leader.
-"""
+"""A marker file, which means that the databases were quarantined and the node awaits a copy from the leader."""
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True):
@@ -44,10 +41,7 @@ class Install(msgspec.Struct, frozen=True, array_like=True):
 
 
 def write_intent(files: Files, places: Places, install: Install) -> None:
-    """Write the intent record, after which the install completes even if power fails.
-
-    The new generation must already be durable, including its directory entries.
-    """
+    """Write the intent record, which commits the install. The new files and directories must be durable already."""
     write_whole(files, places.root / INSTALL, msgspec.msgpack.encode(install))
 
 
@@ -68,7 +62,7 @@ def pending_install(files: Files, places: Places) -> Install | None:
 def complete(files: Files, places: Places, journal: Journal, install: Install) -> None:
     """Carry out the install that `db/INSTALL` describes, even if an earlier attempt was interrupted.
 
-    The old generation must be closed. Raises DiskFull or OSError, in which case the next start resumes the install.
+    The old databases must be closed. Raises DiskFull or OSError, in which case the next start resumes the install.
     """
     journal.reset_to(install.index, install.term, install.configuration, install.configuration_index)
     write_current(files, places.root, install.generation)

@@ -159,10 +159,7 @@ class Copy:
             self._files.close(fd)
 
     def _stop_reason(self, source: Path) -> str | None:
-        """Return the reason to stop copying, or None to continue.
-
-        The size of the WAL is checked because a WAL cannot be truncated while its database is being read.
-        """
+        """Return the reason to stop copying, such as a WAL that has grown too large, or None to continue."""
         wal = source.with_name(source.name + "-wal")
         if self._stopping():
             return "the node is closing, or is receiving a Raft snapshot"

@@ -1,5 +1,1 @@
-"""Code that all parts of a store share.
-
-The package contains the interfaces to consensus and storage, argument checks, paging, and limits on scans. Nothing here
-imports another part of the store.
-"""
+"""Interfaces, argument checks, paging and scan limits. Nothing here imports another part of the store."""

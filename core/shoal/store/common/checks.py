@@ -64,10 +64,7 @@ def check_flag(name: str, value: object) -> None:
 
 
 def page_size(name: str, requested: Any, limits: Limits) -> int:
-    """Return the requested page size, capped at the node's limit.
-
-    Raises InvalidRequest if `requested` is not a positive integer.
-    """
+    """Return `requested`, capped at the node's page limit. Raises InvalidRequest unless it is a positive integer."""
     check_range(name, requested, 1, MAX_VERSION)
     return min(int(requested), limits.page_events)
 
@@ -103,8 +100,5 @@ def is_backward(direction: Any) -> bool:
 
 
 def plain_version(value: V) -> V | int:
-    """Return the version of an `Appended` result as a plain int, and any other value unchanged.
-
-    Callers may pass the result of an append wherever a version is expected.
-    """
+    """Convert an `Appended` result, which callers may pass as a version, to an int. Return other values unchanged."""
     return value.version if isinstance(value, Appended) else value

@@ -1,8 +1,4 @@
-"""Helpers for paged reads: limiting the size of a page, and continuing with the next page.
-
-A page is limited in bytes as well as in events, because ten thousand events of 4 MiB would not fit in the memory of a
-board.
-"""
+"""Helpers for paged reads. A page is limited in bytes as well as in events, so that it fits in a board's memory."""
 
 from __future__ import annotations
 
@@ -28,9 +24,8 @@ async def follow(
 ) -> list[T]:
     """Read pages until `count` items are collected, or all items if `count` is None.
 
-    A page may have fewer items than requested. `read` takes a cursor and a count, and returns a page and the next
-    cursor, which is None at the end. If `count` is a DefaultCount and items are left out, a TruncatedReadWarning is
-    issued.
+    `read(cursor, count)` returns a page, which may be short, and the next cursor, which is None at the end. Issues a
+    TruncatedReadWarning if `count` is a DefaultCount and more items exist.
     """
     is_default = isinstance(count, DefaultCount)
     if count is not None and is_default:
@@ -74,10 +69,7 @@ async def events_of(
 
 
 def take(rows: Iterable[Any], max_bytes: int) -> tuple[list[Row], bool]:
-    """Take rows until their total size exceeds `max_bytes`. The row that crosses the limit is included.
-
-    Returns the rows, and whether the limit was exceeded.
-    """
+    """Take rows up to and including the one that exceeds `max_bytes`. Also return whether the limit was exceeded."""
     taken: list[Row] = []
     size = 0
     for row in rows:

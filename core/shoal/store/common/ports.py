@@ -57,10 +57,7 @@ class Consensus(Protocol):
         """The current term."""
 
     async def read_index(self, *, confirmed: bool) -> int:
-        """Return the index of the entry that must be applied before a read. Raises NoLeader.
-
-        With `confirmed`, a quorum must confirm that the leader is still current.
-        """
+        """Return the index that a read must wait for, checked with a quorum if `confirmed`. Raises NoLeader."""
 
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
@@ -103,10 +100,7 @@ class Applier(Protocol):
 
 
 class Need(msgspec.Struct):
-    """What must be read from a store's database before a log entry can be evaluated.
-
-    The fields name stream heads, event ids and document revisions.
-    """
+    """The stream heads, event ids and document revisions to read from a database before evaluating a log entry."""
 
     store: str
     heads: set[str] = msgspec.field(default_factory=set)
@@ -164,10 +158,7 @@ class Fetcher(Protocol):
         """Read what a log entry needs while that entry is synced to disk. `done` is called on the event loop."""
 
     async def first_match(self, search: Search) -> Hit | None:
-        """Return the first readable event that matches `search`, or None. Raises Timeout, NotFound.
-
-        Cancelling the call stops the search.
-        """
+        """Return the first readable event that matches `search`, or None. Raises Timeout, NotFound."""
 
 
 class Bounds(NamedTuple):
@@ -187,10 +178,9 @@ class Bounds(NamedTuple):
 
 
 class Scope(NamedTuple):
-    """The streams that a scan may read.
+    """The streams that a scan may read: those that match any of `patterns`, or all if there are no patterns.
 
-    These are the streams that match any of `patterns`, or all streams if there are no patterns. System streams are
-    included only if `system` is true.
+    System streams are included only if `system` is true.
     """
 
     patterns: tuple[str, ...] = ()
@@ -200,8 +190,7 @@ class Scope(NamedTuple):
 class ScanView(NamedTuple):
     """The data that a scan reads: the database up to position `base`, and then the in-memory rows in `tail`.
 
-    `hidden` maps each stream with an uncommitted delete to its first readable version. The fields are copies, so a
-    reader thread can use them while the store changes.
+    `hidden` maps each stream with an uncommitted delete to its first readable version. Safe to use on a reader thread.
     """
 
     scope: Scope
@@ -218,10 +207,7 @@ class Relation(NamedTuple):
 
 
 class Removable(msgspec.Struct, frozen=True):
-    """A summary of the events that are about to be removed: their size, and their types and tags.
-
-    The types and tags are kept so that append conditions can be checked after the removal.
-    """
+    """The size, types and tags of events about to be removed. Append conditions need the types and tags later."""
 
     bytes: int = 0
     removed: Removed = NOTHING_REMOVED
@@ -245,33 +231,21 @@ class Surplus(NamedTuple):
 
 
 class Queries(Protocol):
-    """Queries on a store's database. Each takes a connection as its first argument.
-
-    `shoal.model.rows` describes the rows.
-    """
+    """Queries on a store's database, through the given connection. `shoal.model.rows` describes the rows."""
 
     def head(self, connection: Any, stream_id: str) -> Head | None:
         """Return the head of a stream, or None if the stream never existed."""
 
     def stream_rows(self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds) -> list[Row]:
-        """Return a stream's events with versions from `low` to `high`.
-
-        `bounds` gives the direction, and the maximum number of rows and bytes.
-        """
+        """Return a stream's events with versions `low` to `high`, in the direction and size limits of `bounds`."""
 
     def stream_rows_within(
         self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
     ) -> tuple[list[Row], int | None]:
-        """Return what `stream_rows` returns, but only the events within the time range `span`.
-
-        Also returns the version to continue from, or None at the end.
-        """
+        """Like `stream_rows`, but only for times in `span`. Also returns the next version, or None at the end."""
 
     def removable(self, connection: Any, stream_id: str, low: int, high: int) -> Removable:
-        """Return the size, types and tags of a stream's events with versions from `low` to `high`.
-
-        This is called before those events are removed.
-        """
+        """Return the size, types and tags of a stream's events with versions from `low` to `high`."""
 
     def surplus(
         self,
@@ -289,9 +263,9 @@ class Queries(Protocol):
         """
 
     def version_after(self, connection: Any, stream_id: str, position: int) -> int | None:
-        """Return the version of the stream's first event after `position`.
+        """Return the version of the stream's first event after `position`, even if that event is yet to come.
 
-        If there is no such event, returns the version that the next event will get. Returns None for an unknown stream.
+        Returns None for an unknown stream.
         """
 
     def event_rows(self, connection: Any, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
@@ -336,10 +310,10 @@ class Queries(Protocol):
         version: int | None,
         latest: bool,  # noqa: FBT001 - called through a queue, by position
     ) -> list[Snapshot]:
-        """Return a stream's snapshots in order of version, ignoring any from before the stream was recreated.
+        """Return the snapshots saved since the stream was last created, in order of version.
 
-        With `latest`, only the latest snapshot is returned, at or before `version` if that is given. Otherwise
-        `version` selects the snapshot of exactly that version, and None selects all.
+        `version`, if given, selects exactly that version. With `latest`, it is an upper bound instead, and only the
+        latest snapshot is returned.
         """
 
     def snapshot_sizes(self, connection: Any, stream_id: str) -> dict[int, int]:
@@ -369,9 +343,9 @@ class Queries(Protocol):
         """Map the position of each parked event in a range to its stream id. Events being replayed are left out."""
 
     def parked_before(self, connection: Any, name: str, position: int) -> int | None:
-        """Find an earlier parked event in the same stream as the parked event at `position`.
+        """Return the position of the first parked event that precedes the one at `position` in the same stream.
 
-        Returns the position of the first such event, or None. Events that are being replayed are ignored.
+        Returns None if there is no such event. Events that are being replayed are ignored.
         """
 
     def replaying(self, connection: Any, name: str, after: int, count: int) -> list[tuple[int, str, int]]:

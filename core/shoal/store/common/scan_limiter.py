@@ -10,11 +10,7 @@ from shoal.errors import Timeout, TooBusy
 
 
 class ReadLimiter:
-    """A semaphore for expensive reads, with a bounded queue.
-
-    At most `running` reads run at once, and at most `waiting` are queued. Queued callers use no thread. `work` is the
-    name of the reads in error messages, such as "aggregates".
-    """
+    """A semaphore with `running` slots and a queue of at most `waiting` callers. `work` names the reads in errors."""
 
     def __init__(self, work: str, *, running: int, waiting: int, timeout_ms: int) -> None:
         self._work = work
@@ -28,7 +24,7 @@ class ReadLimiter:
         """Hold a slot. Raises TooBusy at once if the queue is full, and Timeout if no slot becomes free in time."""
         if self._waiting >= self._max_waiting:
             raise TooBusy(
-                f"{self._waiting} {self._work} are waiting already; send fewer at once, or try again later"
+                f"{self._waiting} {self._work} are already waiting; send fewer at once, or try again later"
             )
         self._waiting += 1
         try:

@@ -33,11 +33,10 @@ async def check_bounds(
     consistency: Consistency | None,
     patterns: tuple[str, ...] = (),
 ) -> None:
-    """Raise InvalidRequest if a bound looks like seconds or milliseconds rather than microseconds.
+    """Raise InvalidRequest if a time in `bounds` looks like seconds or milliseconds rather than microseconds.
 
-    In microseconds, a number that small is a time around 1970, so the bound is accepted only if the store has events
-    from 1970. `bounds` maps parameter names to times. With `patterns`, only matching streams are searched, so that the
-    error reveals nothing about other streams.
+    Read as microseconds, such a number lies in 1970, so it is accepted if the store has events from 1970. `patterns`
+    limits the search for those events to the streams that the caller may read.
     """
     for name, value in bounds.items():
         if value is not None and is_doubtful_bound(time_us := parse_timestamp(value, name)):

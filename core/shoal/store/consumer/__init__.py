@@ -1,4 +1,1 @@
-"""The consumer's side of a subscription: an iterator and a pool of workers, built on pull and ack.
-
-Embedded and remote stores both use these classes.
-"""
+"""The consumer's side of a subscription, for embedded and remote stores: an iterator and a pool of workers."""

@@ -26,10 +26,7 @@ ACK_AFTER_MS = 100
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
 """A callback that receives each retryable error and waits before the next attempt. After a success it receives None."""
 KeepAlive = Callable[[str, str], Coroutine[Any, Any, None]]
-"""A function that sends keep-alives to the node until cancelled.
-
-It takes the subscription name and the consumer name.
-"""
+"""A function that takes a subscription name and a consumer name, and sends keep-alives until cancelled."""
 T = TypeVar("T")
 _LEFT = "this consumer was left when its `async with` block ended; call subscribe again"
 
@@ -67,10 +64,7 @@ class Pace:
         return now_ms - self._renewed_ms >= self._lease_ms
 
     def consumed(self, now_ms: int) -> None:
-        """Adapt the batch size to how long the last batch took to process.
-
-        If that batch was smaller than requested, its time is scaled up to a full batch.
-        """
+        """Adapt the batch size to the time per event that the last batch took to process."""
         if not self._got:
             return
         took_ms = now_ms - self._fetched_ms
@@ -107,10 +101,7 @@ class Acks:
         )
 
     async def flush(self) -> None:
-        """Send all waiting acks.
-
-        Raises LeaseExpired if any came too late, but only after the valid acks have been sent.
-        """
+        """Send all waiting acks, and then raise LeaseExpired if any of them came too late."""
         async with self._sending:
             while leases := list(self._waiting):
                 await self._send(leases)
@@ -125,8 +116,7 @@ class Acks:
     async def _send(self, leases: list[str]) -> None:
         """Send the acks for `leases` in one call.
 
-        If any lease has expired, the store rejects the whole call. The expired leases are then removed from the queue,
-        and the next attempt sends the rest.
+        If any lease has expired, the store rejects the whole call, and only the valid leases stay queued.
         """
         try:
             await self._settle(leases)
@@ -207,10 +197,7 @@ class PullingConsumer(Consumer):
                 raise
 
     async def _leave(self, failure: Exception | None) -> None:
-        """Send the pending acks and leave the subscription.
-
-        Every step is tried even if an earlier step failed, and each is limited by the store's timeouts.
-        """
+        """Send the pending acks and leave the subscription. Every step is tried even if an earlier step failed."""
         try:
             if self._pulling is not None:
                 self._pulling.cancel()
@@ -265,8 +252,7 @@ class PullingConsumer(Consumer):
             try:
                 lost = await self.keep(leases)
             except NotFound:
-                # Either the node is too old to support `extend`, or the subscription was deleted. The next pull reports
-                # a deletion.
+                # The node is too old to support `extend`, or the subscription is gone, which the next pull reports.
                 lost = set(leases)
             self._buffer = deque(event for event in self._buffer if event.lease not in lost)
         while not self._buffer:
@@ -274,10 +260,7 @@ class PullingConsumer(Consumer):
             await self._fetch()
 
     async def _fetch(self) -> None:
-        """Start a pull unless one is in flight, and add its events to the buffer.
-
-        If the caller is cancelled, the pull continues and its events go to the next call.
-        """
+        """Pull events into the buffer. If the caller is cancelled, the pull continues and serves the next call."""
         if self._pulling is None:
             self._pace.consumed(self._now_ms())
             self._pulling = asyncio.create_task(self._pull(), name=f"pull {self.name}")
@@ -322,8 +305,8 @@ class PullingConsumer(Consumer):
         self._check_not_left()
         self._handed = None
         self._acks.add(event.lease)
-        # Flush at once if the event was redelivered: a crash may have lost its first ack, and could happen again. Also
-        # flush while a pull is waiting for events, because the next ack may be a long way off.
+        # Flush the ack of a redelivered event at once, so that repeated crashes cannot keep losing it. Also flush while
+        # a pull is waiting for events, because the next ack may be a long way off.
         if (
             event.attempt > 1
             or event.lease == self._last_lease
@@ -388,9 +371,7 @@ class PullingConsumer(Consumer):
     # -- a pool of workers -----------------------------------------------------------------------
 
     async def run(self, handler: Handler, *, max_work_ms: int = MAX_WORK_MS) -> None:
-        # The next batch is fetched only when the previous batch is done. So only the events being processed are leased,
-        # and a slow handler gets smaller batches. The loop ends only on cancellation or an error of the store. Events
-        # that are not acked by then are delivered again after the consumer has closed.
+        # Fetch a batch only after the previous one is done, so that no leased batch waits behind a slow handler.
         self._begin_iterating()
         try:
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)

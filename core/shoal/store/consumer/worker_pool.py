@@ -53,10 +53,8 @@ class _Worker:
 class Pool:
     """Processes batches of events with several workers. The events of one stream go to one worker, in order.
 
-    When an event fails, the worker continues with the later events of the same stream. In an `ordered` subscription the
-    worker skips those events instead, because they are delivered again after the failed event. If a worker spends more
-    than `max_work_ms` on one event, its leases are no longer extended, so that a hanging handler cannot keep its events
-    forever.
+    If an event fails in an `ordered` subscription, the later events of its stream are left for redelivery. A worker's
+    leases are no longer extended once it has spent `max_work_ms` on one event.
     """
 
     def __init__(
@@ -123,15 +121,14 @@ class Pool:
             worker.since_ms = self._now_ms()
             if self._settler.is_overdue:  # a handler hangs or has blocked the event loop
                 await self._extend()
-            # Skip the event if its lease was lost, or if an earlier event of its stream failed in an ordered
-            # subscription.
+            # Skip an event whose lease was lost, or (if `ordered`) that follows a failed event of its stream.
             passed = event.lease in self._lost or event.stream_id in held
             if not passed and not await self._handle(event) and self._options.ordered:
                 held.add(event.stream_id)
             worker.events.popleft()
 
     async def _handle(self, event: Delivered) -> bool:
-        """Process one event and settle it. Returns whether the handler succeeded."""
+        """Process one event, and then ack or nack it. Returns whether the handler succeeded."""
         failure: Exception | None = None
         began_ns = time.perf_counter_ns()
         try:

@@ -1,6 +1,4 @@
-"""The write path of a store.
+"""The write path of a store: commands are queued, forwarded or proposed, and then applied in log order.
 
-A command is queued, and then either forwarded to the leader or proposed in a log entry. Committed commands are decided
-(evaluated by the state machine) in log order. `sequencer` drives these steps, and the other parts of a store submit
-commands through `context`.
+`sequencer` drives these steps. The other parts of a store submit commands through `context`.
 """

@@ -1,7 +1,4 @@
-"""The commands that the sequencer has accepted and has not put into a log entry yet.
-
-A leader takes these commands for its next entry, and a follower forwards them to the leader.
-"""
+"""Queues commands until the leader puts them into a log entry, or a follower forwards them to the leader."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ SWEEP_MS = 50
 """The interval for checking deadlines, and for retrying commands that could not be forwarded."""
 
 _LEADER_ONLY = (Settle,)
-"""Commands that are never forwarded, because they refer to deliveries that only the current leader knows about."""
+"""Commands that are never forwarded, because they refer to leases that only the current leader knows about."""
 
 
 class CommandQueue:

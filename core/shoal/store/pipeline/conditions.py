@@ -1,11 +1,7 @@
 """Checks append conditions against the database before proposing, so that no search delays a log entry.
 
-A condition makes an append fail if any stored event matches a query. The search has two outcomes:
-
-- No event matches up to some position. That cannot change, because positions are never reused. The condition is
-  rewritten to start after that position, so only newer events remain to be checked, in memory. This also keeps log
-  replay fast.
-- An event matches. The append fails, unless the event is deleted before the append is applied.
+A condition makes an append fail if any stored event matches a query. Positions are never reused, so a range without a
+match never gains one. The proposed condition therefore skips the range that was searched.
 """
 
 from __future__ import annotations
@@ -34,13 +30,9 @@ _log = logging.getLogger(__name__)
 
 
 class Conditions:
-    """Searches the database for events that match the conditions of queued appends.
+    """Searches the database for events that match the conditions of queued appends. Only the leader searches.
 
-    Only the node that proposes an append runs the search. A follower's result could be stale, because the store may be
-    dropped and created again before the proposal.
-
-    The `wake` callback is called when an append is queued or has failed. `until_applied(index, timeout_ms)` waits until
-    a log entry is applied.
+    `wake` is called when an append is queued or has failed. `until_applied(index, timeout_ms)` waits for a log entry.
     """
 
     def __init__(
@@ -153,10 +145,7 @@ def proposed_command(pending: Pending) -> Command:
 
 
 async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: Append) -> Checked | None:
-    """Search the database for an event that matches the condition of a committed append.
-
-    The append cannot be decided without the result, so the search is retried indefinitely.
-    """
+    """Search the database for a match of a committed append's condition, retrying until the search succeeds."""
     condition = command.condition
     while condition is not None and (memory := stores.get(command.store)) is not None:
         if condition.after >= memory.base:

@@ -63,10 +63,7 @@ _CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
 
 
 class StoreContext:
-    """The resources that the parts of one store share.
-
-    Pending appends are spread over `writer_partitions` queues by a hash of the stream id.
-    """
+    """The resources that the parts of one store share."""
 
     def __init__(
         self,
@@ -150,10 +147,7 @@ class StoreContext:
         return ShuttingDown(f"store {self.name!r} is closed")
 
     def submit(self, command: Command, stream_id: str, size: int) -> asyncio.Future[Any]:
-        """Queue a command in the partition of its stream.
-
-        Raises the errors of Sequencer.submit and `require_leader`.
-        """
+        """Queue a command in its stream's partition. Raises errors of `Sequencer.submit` and `require_leader`."""
         self._require_open()
         self.leadership.require_leader()
         lane = partition_hash(stream_id.encode(), self._partitions)
@@ -173,9 +167,8 @@ class StoreContext:
     async def read_barrier(self, consistency: Consistency | None) -> None:
         """Wait until this node has applied what a read of this consistency must see.
 
-        A `local` read waits for nothing. A `leader` read waits for everything that the leader knows to be committed.
-        For `linearizable` (or None), a quorum must also confirm the leader, because a partitioned leader may not know
-        that it has been replaced. Raises NoLeader, Timeout and InvalidRequest.
+        `local` waits for nothing. `leader` waits for the entries that the leader knows to be committed. `linearizable`
+        (or None) also checks with a quorum that the leader is current. Raises NoLeader, Timeout and InvalidRequest.
         """
         if self._needs_no_barrier(consistency):
             return
@@ -188,15 +181,10 @@ class StoreContext:
     async def read_consistently(
         self, consistency: Consistency | None, read: Callable[[], Awaitable[T]], *, in_memory: bool = False
     ) -> T:
-        """Call the function `read` at the given consistency level, and return its result.
+        """Call `read` at the given consistency level. Raises the errors of `read_barrier` and of `read`.
 
-        To save time, the function normally runs while the read index is being requested, and runs again if this node
-        turns out to be behind. In two cases the read barrier is awaited first instead:
-
-        - The previous read had to wait for this node to catch up, so this read would probably run twice.
-        - `in_memory` is true, so the read is too fast to gain from the overlap.
-
-        Raises the errors of `read_barrier` and of `read`.
+        To save time, `read` runs while the read index is being requested, and runs again if this node was behind. The
+        two are not overlapped if this node was behind on the previous read, or if `in_memory` says that `read` is fast.
         """
         if self._needs_no_barrier(consistency):
             return await read()
@@ -220,10 +208,7 @@ class StoreContext:
         return found
 
     def _needs_no_barrier(self, consistency: Consistency | None) -> bool:
-        """Whether a read can begin without waiting.
-
-        Raises InvalidRequest, and `closed_error()` if the store is closed.
-        """
+        """Whether a read can begin without waiting. Raises InvalidRequest, and `closed_error()` once closed."""
         self._require_open()
         if consistency is not None and consistency not in _CONSISTENCIES:
             raise InvalidRequest(
@@ -236,10 +221,7 @@ class StoreContext:
         return trusted and self.leadership.has_decided_all
 
     async def _read_index(self, consistency: Consistency | None, deadline_ms: int) -> int:
-        """Request the read index, and retry while there is no leader.
-
-        Raises NoLeader and errors of `require_leader`.
-        """
+        """Request the read index, and retry while there is no leader. Raises NoLeader, NoQuorum or Unavailable."""
         while True:
             self.leadership.require_leader()
             try:
@@ -250,10 +232,7 @@ class StoreContext:
                 await asyncio.sleep(ASK_AGAIN_S)
 
     async def require_history(self, history: str) -> None:
-        """Raise OtherHistory unless `history` is the id of this store's history.
-
-        Also raises the errors of `read_barrier`.
-        """
+        """Raise OtherHistory unless `history` equals this store's history id. Also raises `read_barrier` errors."""
         if history == self.history():
             return
         # This node may lag behind the node from which the client got the history id.
@@ -295,10 +274,7 @@ class StoreContext:
         self._closed = self.is_inherited = True
 
     def close(self, *, dropped: bool = False) -> None:
-        """End all waits and refuse new calls.
-
-        A store that was `dropped` stays unusable even if the name is used again.
-        """
+        """End all waits and refuse new calls. Pass `dropped` if the store was dropped rather than closed."""
         self._closed, self._dropped = True, dropped
         self._moved.set()
 

@@ -1,8 +1,7 @@
-"""Decides log entries in order, and collects the resulting changes for the database.
+"""Evaluates log entries in order with the state machine, and collects the resulting changes for the database.
 
-To decide an entry is to evaluate its commands with the state machine. Every member makes the same decisions, because a
-decision depends only on the entry, the state in memory, and the *read set*. The read set is the data that was read from
-the database for the entry.
+Every member gets the same results, because they depend only on the entry, the state in memory, and the data that was
+read from the database for the entry (the *read set*).
 """
 
 from __future__ import annotations
@@ -91,7 +90,7 @@ def committed_entry(
 
 
 class _View:
-    """The state of a store as the next command sees it. Lookups try memory first, and then the read set."""
+    """The state of a store as the next command sees it: memory first, then the data read from the database."""
 
     __slots__ = ("_fetched", "_memory", "checked")
 
@@ -130,10 +129,7 @@ class _View:
 
 
 class Decider:
-    """Evaluates ("decides") committed log entries with the state machine, and holds each store's in-memory state.
-
-    The `catalog_changed` callback is called for each change of the catalogue.
-    """
+    """Evaluates committed log entries, holds the stores' in-memory state, and reports to `catalog_changed`."""
 
     def __init__(self, applier: Applier) -> None:
         self._applier = applier
@@ -163,10 +159,7 @@ class Decider:
         self.level = level
 
     def forget(self) -> None:
-        """Release from memory the data that the database has committed.
-
-        Do not call this method while an entry is in flight, that is, between its database reads and its evaluation.
-        """
+        """Free the data that SQLite has committed. Never call this between an entry's reads and its evaluation."""
         for memory in self.stores.values():
             memory.trim()
         if self.committed is None:
@@ -312,11 +305,8 @@ class Decider:
     def flush(self) -> None:
         """Pass the evaluated entries to the writer thread. Call this before reading on the writer's connection.
 
-        The sequencer flushes right after a proposal. The writer thread then runs during the proposal's disk sync, and
-        does not compete for the CPU with callers.
-
-        Small entries are flushed in batches, for two reasons. Waking the writer for every entry would account for a
-        fifth of a single client's latency. And writing hundreds of rows at once is four times as fast per row.
+        Small entries are passed in batches: waking the writer for each would take a fifth of a single client's latency,
+        and bulk writes are four times as fast per row.
         """
         if self._decided:
             self._applier.apply(self._decided)

@@ -1,12 +1,10 @@
-"""Forwards commands from a follower to the leader. The follower responds to its callers when it applies the entries.
+"""Forwards commands from a follower to the leader.
 
-The leader puts each command into an entry together with the id of the follower that sent it. When that follower applies
-the entry, it responds to the caller. The leader therefore sends no response message, and a client can read its own
-write on the node that it wrote to. No command is applied twice, for two reasons:
+The log entry records which follower sent each command. That follower responds to its caller when it applies the entry,
+so a client can read its own write on the same node.
 
-- A leader accepts commands only for its own term, and remembers which of them it has accepted.
-- When an entry of a later term is applied, no command from an earlier term can follow. So commands that were forwarded
-in an earlier term and are still waiting were *not* applied, and can be forwarded again.
+No command is applied twice. A leader accepts each command once, and only for its own term. A command is sent to a new
+leader only after an entry of a later term is applied, which proves that the first attempt was lost.
 """
 
 from __future__ import annotations
@@ -80,10 +78,7 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False, fo
 _encode = msgspec.msgpack.encode
 _items = msgspec.msgpack.Decoder(list[ForwardedCommand])
 REFUSALS = (Unavailable, NotFound, InvalidRequest, InternalError)
-"""The errors that the leader reports to the follower, because they occur before the command is in a log entry.
-
-The follower finds all other errors itself, when it applies the entry.
-"""
+"""The errors that the leader must report to the follower, because they occur before the command is in the log."""
 _RETRIED = (NoLeader, ShuttingDown)
 """Errors that concern the leader and not the command. The follower sends such a command again to the next leader."""
 
@@ -118,11 +113,7 @@ class Forwarding:
         return len(self._sent) >= WAITING_MAX or self._bytes >= WAITING_BYTES
 
     def may_forward(self, term: int) -> bool:
-        """Return whether new commands may be forwarded.
-
-        An unresolved command from an earlier term may have to be forwarded again. New commands wait until it is
-        resolved, so that they do not overtake it.
-        """
+        """Whether new commands may be forwarded. They must not overtake unresolved ones from an earlier term."""
         oldest = next(iter(self._sent.values()), None)
         return not self.full and (oldest is None or oldest.term == term)
 
@@ -148,10 +139,7 @@ class Forwarding:
         return pending
 
     def resend(self, leader: str, term: int, now_ms: int) -> bool:
-        """Resend the commands that may have been lost. Returns false if sending failed.
-
-        The leader ignores duplicates.
-        """
+        """Resend the commands that may have been lost (duplicates are ignored). Returns false if sending failed."""
         late_ms = now_ms - RESEND_MS
         due = [
             (number, sent)
@@ -182,10 +170,7 @@ class Forwarding:
         return found
 
     def take_unapplied(self, term: int) -> list[Pending]:
-        """Remove and return the commands that were forwarded before `term`.
-
-        Once an entry of `term` has been applied, these commands can no longer be applied.
-        """
+        """Remove and return the commands forwarded before `term`. Call this once an entry of `term` is applied."""
         numbers = [number for number, sent in self._sent.items() if sent.term < term]
         return [self._pop(number) for number in numbers]
 
@@ -228,10 +213,7 @@ def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
 
 
 class _AcceptedNumbers:
-    """The command numbers that the leader has accepted from one follower process.
-
-    All numbers up to `forgotten` are treated as accepted, and are not stored individually.
-    """
+    """The command numbers accepted from one follower process. All numbers up to `forgotten` count as accepted."""
 
     def __init__(self) -> None:
         self.numbers: OrderedDict[int, None] = OrderedDict()
@@ -254,10 +236,7 @@ class Taken:
         self._instances: OrderedDict[tuple[str, int], _AcceptedNumbers] = OrderedDict()
 
     def fresh(self, sender: str, forward: Forward) -> list[ForwardedCommand]:
-        """Return the commands in `forward` that were not accepted before, and record them as accepted.
-
-        Raises ValueError if the message has no valid list of commands.
-        """
+        """Accept and return the commands in `forward` that are not duplicates. Raises ValueError if malformed."""
         try:
             items = _items.decode(forward.items)
         except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
@@ -281,10 +260,7 @@ def refusal(term: int, number: int, error: ShoalError) -> Refused:
 
 
 class FromFollowers:
-    """Accepts the commands that followers forward to the leader.
-
-    `queue` enqueues a command or raises ShoalError. `refuse` sends a refusal to the follower.
-    """
+    """Accepts the commands that followers forward, and passes each to `queue`. Errors go back through `refuse`."""
 
     def __init__(self, consensus: Consensus, clock: Clock, queue: Callable[[Pending], None]) -> None:
         self._consensus = consensus

@@ -1,7 +1,4 @@
-"""Lanes: the queues in which commands wait to be put into a log entry.
-
-A busy lane does not delay the other lanes, and the total size of the queued commands is limited.
-"""
+"""Lanes: the bounded queues in which commands wait for a log entry. A busy lane does not delay the others."""
 
 from __future__ import annotations
 
@@ -19,11 +16,7 @@ from shoal.store.common.ports import Hit
 
 ENTRY_COMMANDS = 4_096
 ENTRY_BYTES = 256 * 1024
-"""No more commands are added to an entry that has reached this size.
-
-Entries are kept small for two reasons: each entry's disk sync delays the entries after it, and memory holds several
-copies of each entry. A single larger append gets an entry of its own.
-"""
+"""No more commands are added to an entry of this size. Large entries cost memory, and delay the later entries."""
 QUEUED_BYTES = 64 * 1024 * 1024
 
 
@@ -82,8 +75,7 @@ class Pending(msgspec.Struct, gc=False, eq=False):
 class Lanes:
     """The command queues (lanes) of all stores. A lane is identified by its store and a number.
 
-    A command is *held* while its condition is being looked up. A held command counts towards its lane's limit, but
-    `take` skips it, so later commands overtake it.
+    A command is *held* while its condition is looked up. It counts towards its lane's limit, but `take` skips it.
     """
 
     def __init__(self) -> None:
@@ -148,8 +140,7 @@ class Lanes:
     def take(self, is_current: Callable[[Pending], bool] | None) -> list[Pending]:
         """Take commands for the next entry from every lane in turn.
 
-        The optional `is_current` callback says whether the database search for an append's condition is still valid. If
-        not, the append is held back for a new search.
+        An append is held back if `is_current` reports that the database search for its condition is stale.
         """
         batch: list[Pending] = []
         size = 0
@@ -204,8 +195,7 @@ class Lanes:
             overdue = [pending for pending in queue if pending.deadline_ms <= now_ms]
             if overdue:
                 self._queues[key] = deque(pending for pending in queue if pending.deadline_ms > now_ms)
-            # The scan above covers the whole lane, because a command that waited for a condition search may be out of
-            # deadline order.
+            # The scan above covers the whole lane, because commands are not always queued in deadline order.
             for pending in overdue:
                 self._bytes -= pending.size
                 pending.fail(late())
@@ -246,14 +236,11 @@ class Lanes:
 
 
 def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
-    """Return whether a command must wait for the next entry, because of the commands already in this entry.
+    """Return whether a command must wait for the next entry, so that replaying this entry gives the same result.
 
-    Each rule ensures that replaying the entry gives the same result:
-
-    - `deleting` is the set of stores in which this entry deletes a stream. A conditional append to such a store must
-      wait, because the delete could hide the event that matched its condition.
-    - `remade` is the set of stores that this entry creates or drops. Every command for such a store must wait, because
-      its database reads would see the store as it was before the entry.
+    `remade` lists the stores that this entry creates or drops. Their commands wait, or they would read the old store.
+    `deleting` lists the stores in which this entry deletes a stream. Their conditional appends wait, because the delete
+    could hide the event that matched the condition.
     """
     if command.store in remade:
         return True

@@ -55,11 +55,8 @@ class InFlight(msgspec.Struct, eq=False):
 def needs_space(command: Command) -> bool:
     """Return whether the command must be refused while the disk is full.
 
-    These commands are allowed on a full disk:
-
-    - Commands that free space or settle events.
-    - Appends to a system stream. They record a removal, which frees more space than the record takes.
-    - Saves of a private document. They replace the previous version, and alarms need them to report the full disk.
+    A full disk still accepts commands that free space, acks and nacks, appends to system streams (which record
+    removals), and saves of private documents (which alarms need to report the full disk).
     """
     if isinstance(command, AppendAndSave):
         return not command.urgent
@@ -73,10 +70,7 @@ def needs_space(command: Command) -> bool:
 def make_proposal(
     batch: Sequence[Pending], decider: Decider, clock: Clock, event_time: EventTime
 ) -> Proposal:
-    """Build the proposal for the next log entry.
-
-    The new entry will directly follow the last applied entry, unless a membership change comes in between.
-    """
+    """Build the proposal for the log entry that follows the last applied entry."""
     times = _times(decider, clock, event_time)
     origins = [
         Origin(place, pending.origin.node_id, pending.origin.number)
@@ -91,10 +85,7 @@ def make_proposal(
 
 
 def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
-    """Return the timestamps for an entry that is proposed now.
-
-    Logs a message when the clock and the event timestamps begin to disagree, and when they agree again.
-    """
+    """Return the timestamps for a new entry. Log when the clock and event times begin or cease to disagree."""
     reading_us = (reading := clock.wall()).epoch_us
     latest_us = max((memory.state.epoch_us for memory in decider.stores.values()), default=0)
     times = event_time.stamp(reading, clock.monotonic_ms(), decider.time_us)
@@ -122,10 +113,7 @@ _DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
 
 
 def storable(batch: Sequence[Pending], decider: Decider) -> list[Pending]:
-    """Return the commands that can be stored, and fail the others.
-
-    A failure here is a bug, because validation should have refused the command earlier.
-    """
+    """Return the commands that can be stored. Fail the others, which validation should have refused earlier."""
     good: list[Pending] = []
     for pending in batch:
         try:

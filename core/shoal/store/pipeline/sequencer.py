@@ -1,10 +1,7 @@
-"""The sequencer batches commands into log entries, and applies ("decides") committed entries in order.
+"""The sequencer batches commands into log entries, and applies committed entries in order.
 
-Only one entry is processed at a time. While that entry is synced to disk, commands are collected for the next entry
-(group commit). So when an entry is proposed, all earlier entries are already applied, which simplifies the database
-reads for the new entry.
-
-Entries that other nodes proposed arrive committed and are applied in the same way. A follower forwards its commands to
+Only one entry is processed at a time, so all earlier entries are applied by the time a new one is proposed. While an
+entry is synced to disk, commands are collected for the next entry (group commit). A follower forwards its commands to
 the leader.
 """
 
@@ -49,10 +46,7 @@ COMMITTED_BYTES = 16 * 1024 * 1024
 
 
 class Committed:
-    """A queue of committed entries that other nodes proposed and that this node has yet to apply.
-
-    The queue grows if the databases are slower than the journal, so it is limited to `COMMITTED_BYTES`.
-    """
+    """A queue of committed entries from other nodes that are not applied yet, limited to `COMMITTED_BYTES`."""
 
     def __init__(self) -> None:
         self._entries: deque[Entry] = deque()
@@ -386,11 +380,7 @@ class Sequencer:
         self._moved.set()
 
     def _disk_full(self, batch: list[Pending], error: DiskFull) -> None:
-        """Handle a proposal that failed because the disk is full.
-
-        Commands that need space fail. The other commands are proposed once more, and may then use the reserved disk
-        space.
-        """
+        """Fail the commands that need disk space, and propose the others once more using the reserved space."""
         again: list[Pending] = []
         for pending in batch:
             if needs_space(pending.command) or pending.second_attempt:
@@ -428,10 +418,7 @@ class Sequencer:
     # -- commits of the database -----------------------------------------------------------------
 
     def committed(self, index: int, positions: dict[str, int]) -> None:
-        """Note that SQLite has committed the entries up to `index`.
-
-        Their data is released from memory as soon as no entry is in flight.
-        """
+        """Note that SQLite has committed the entries up to `index`, so that their memory can be freed."""
         self.decider.committed = (index, positions)
         if self._in_flight is None:
             self.decider.forget()

@@ -12,18 +12,14 @@ from shoal.model.machine.commands import StateDigest
 from shoal.store.state.memory import StoreMemory
 
 FORM = 1
-"""The version of the digest's format.
-
-Increase it whenever the digested data changes, even if a subscription's state only gains a field with a default.
-"""
+"""The version of the digest's format. Increase it on any change to the digested data, even a new optional field."""
 _encode = msgspec.msgpack.Encoder().encode
 
 
 def digest_of(stores: Mapping[str, StoreMemory]) -> int:
     """Return a digest of each store's position, latest timestamp, subscriptions and count of deleted ids.
 
-    The cost grows with the size of the subscriptions' state. At feature level 1 the ids of deleted events are not kept,
-    so the digest is the same as in the first release.
+    At feature level 1 no deleted ids are kept, so the digest is the same as in the first release.
     """
     whole = [
         (

@@ -1,5 +1,1 @@
-"""The state of a store that is held in memory.
-
-This package holds the heads of streams, and the events that SQLite has not committed yet. Reads combine this state with
-the database.
-"""
+"""The in-memory state of a store: the heads of streams, and the events that SQLite has not committed yet."""

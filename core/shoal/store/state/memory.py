@@ -1,10 +1,7 @@
-"""The state of a store in memory: heads of streams, and the tail of events that SQLite has not committed yet.
+"""The state of a store in memory: heads of streams, and the events that SQLite has not committed yet (the tail).
 
-SQLite transactions are committed rarely. A read therefore takes the positions up to `base` from SQLite and the later
-positions from the tail, regardless of the writer thread's progress.
-
-Nothing is removed from the tail while a log entry is in flight, because the database reads for that entry may predate
-the last commit.
+SQLite commits rarely, so a read takes the positions up to `base` from SQLite and the later ones from the tail. The tail
+is not trimmed while a log entry is in flight, because that entry's database reads may predate the last commit.
 """
 
 from __future__ import annotations
@@ -101,26 +98,19 @@ class StoreMemory:
         return self._heads[stream_id]
 
     def learn(self, stream_id: str, head: Head | None) -> None:
-        """Cache a stream head from the read set of an entry.
-
-        Only the sequencer may call this method, because a head that any other task has read may be outdated.
-        """
+        """Cache a stream head that was read for a log entry. Only the sequencer may call this method."""
         self._heads.setdefault(stream_id, head)
 
     def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
         """Cache a stream head that a client's read has fetched, if the cache is less than half full.
 
-        `times_trimmed` is the value of the eviction counter `self.times_trimmed` before the read. If heads were evicted
-        during the read, `head` may be stale and is not cached.
+        Pass `self.times_trimmed` as it was before the read. If it has changed, `head` may be stale and is ignored.
         """
         if times_trimmed == self.times_trimmed and len(self._heads) < HEADS_CACHED // 2:
             self._heads.setdefault(stream_id, head)
 
     def trim(self) -> None:
-        """If the cache is full, evict the heads that SQLite has committed.
-
-        Must not be called while a log entry is in flight.
-        """
+        """If the cache is full, evict the heads that SQLite has committed. No log entry may be in flight."""
         if len(self._heads) > HEADS_CACHED:
             self.times_trimmed += 1
             self._heads = {
@@ -156,10 +146,7 @@ class StoreMemory:
             self._change_subscription(change)
 
     def report_rows(self) -> None:
-        """Report all rows that an entry appended to `feed` in a single call.
-
-        Reporting the rows one by one would double the cost of an append.
-        """
+        """Pass an entry's new rows to `feed` in one call. A call per row would double the cost of an append."""
         if self._unreported and self.feed is not None:
             rows, self._unreported = self._unreported, []
             self.feed.appended(rows)
@@ -192,11 +179,7 @@ class StoreMemory:
         self.base = max(self.base, position)
 
     def _forget_deletes(self, index: int) -> None:
-        """Stop tracking the deletes that SQLite has committed.
-
-        `_hidden` is replaced rather than modified, because reads in progress on an older database snapshot still need
-        the old mapping.
-        """
+        """Stop tracking committed deletes. `_hidden` is replaced, because running reads still need the old one."""
         while self._deletes and self._deletes[0][0] <= index:
             _, stream_id = self._deletes.popleft()
             self._deleted[stream_id] -= 1
@@ -205,7 +188,7 @@ class StoreMemory:
         self._hidden = {stream_id: self._hidden[stream_id] for stream_id in self._deleted}
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
-        """Look up an event id among the stream's rows in the tail. Returns None if the id is not there."""
+        """Look up an event id among the stream's uncommitted rows. Returns None if the id is not there."""
         row = self.tail.of_id(stream_id, event_id)
         return None if row is None else stored_id_of(row)
 
@@ -214,10 +197,7 @@ class StoreMemory:
         return row[VERSION] < self._hidden.get(row[STREAM_ID], 0)
 
     def readable_now(self) -> Callable[[list[Row]], list[Row]]:
-        """Return a function that filters out the rows hidden by the currently uncommitted deletes.
-
-        The function stays valid after SQLite commits those deletes.
-        """
+        """Return a filter that drops the rows of the deletes that are uncommitted now, even after they commit."""
         hidden = self._hidden
         return (
             (lambda rows: [row for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)])
@@ -231,10 +211,7 @@ class StoreMemory:
         return {name: head for name, head in heads.items() if head is not None}
 
     def hidden(self) -> Mapping[str, int]:
-        """Map each stream with an uncommitted delete to its first readable version.
-
-        The returned mapping may gain entries from later deletes, but never loses any.
-        """
+        """Map each stream with an uncommitted delete to its first readable version. The mapping may grow later."""
         return self._hidden
 
     def is_readable(self, stream_id: str, version: int, deletes: int) -> bool:
@@ -250,7 +227,7 @@ class StoreMemory:
     def matching(
         self, selection: EventFilter, low: int, high: int, count: int, *, backward: bool
     ) -> list[Row]:
-        """Return up to `count` readable rows from the tail that match `selection`."""
+        """Return up to `count` readable in-memory rows that match `selection`."""
         matches = compile_filter(selection)
         span = span_of(selection)
         found: list[Row] = []
@@ -264,15 +241,15 @@ class StoreMemory:
         return found
 
     def first_match(self, query: Query, after: int) -> int | None:
-        """Return the position of the first event in the tail that follows `after` and matches `query`, or None."""
+        """Return the position of the first in-memory event that follows `after` and matches `query`, or None."""
         selection = EventFilter(query=query, system=True)
         found = self.matching(selection, after + 1, self.state.position, 1, backward=False)
         return found[0][POSITION] if found else None
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """Return the last position at which a removed event may have matched `query`.
+        """Return the last position beyond `after` at which a removed event may have matched `query`, or None.
 
-        Returns None unless that position is greater than `after`. Only removals that SQLite has not committed count.
+        Only removals that SQLite has not committed count.
         """
         position = last_match(query, self.removed.last_of)
         return position if position > after else None

@@ -1,8 +1,4 @@
-"""Keeps in memory the event rows that SQLite has not committed yet.
-
-Like the database, the tail is indexed by position, stream, id, type and tag. The cost of a read therefore depends on
-the number of matches, and not on how far SQLite is behind.
-"""
+"""Keeps in memory the event rows that SQLite has not committed yet, indexed by position, stream, id, type and tag."""
 
 from __future__ import annotations
 
@@ -96,10 +92,7 @@ class MemoryTail:
         self._outdate(min(count, self._indexed))
 
     def _outdate(self, count: int) -> None:
-        """Note that `count` removed rows are still listed in the type and tag indexes.
-
-        The indexes are cleared when most of their entries are outdated.
-        """
+        """Count stale entries in the type and tag indexes, and clear the indexes once most entries are stale."""
         self._indexed -= count
         self._outdated += count
         if self._outdated > self._indexed:
@@ -111,7 +104,7 @@ class MemoryTail:
 
     @property
     def streams(self) -> Iterable[str]:
-        """The ids of the streams that have rows in the tail."""
+        """The ids of the streams that have rows in memory."""
         return self._streams.keys()
 
     def __contains__(self, stream_id: str) -> bool:
@@ -119,7 +112,7 @@ class MemoryTail:
         return stream_id in self._streams
 
     def first_version(self, stream_id: str) -> int | None:
-        """Return the version of the stream's first row in the tail, or None if there is no such row."""
+        """Return the version of the stream's first row in memory, or None if there is no such row."""
         stream = self._streams.get(stream_id)
         return None if stream is None else stream.rows[0][VERSION]
 
@@ -164,8 +157,7 @@ class MemoryTail:
     def candidates(self, selection: EventFilter, low: int, high: int, *, backward: bool) -> Iterator[Row]:
         """Return the rows with positions from `low` to `high` that may match `selection`.
 
-        The rows are in order and without duplicates. Each item of a query is looked up in the index that gives fewer
-        rows: by the item's rarest tag, or by its types. Consume the iterator before the tail changes.
+        The rows are in order and without duplicates. Consume the iterator before any row is added or removed.
         """
         items = items_of(selection)
         if items is None or not self._rows:

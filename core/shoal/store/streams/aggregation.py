@@ -41,10 +41,7 @@ class AggregateRequest(NamedTuple):
 
 
 class Aggregation:
-    """Computes one aggregate. Raises InvalidRequest if the request is invalid.
-
-    `turn` returns a context manager that limits concurrency. It is entered once for each page.
-    """
+    """Computes one aggregate, entering the context manager `turn()` for each page. Raises InvalidRequest."""
 
     def __init__(
         self,
@@ -54,7 +51,7 @@ class Aggregation:
         turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> None:
         if request.fold not in ("left", "right"):
-            raise InvalidRequest("fold must be left or right", pointer="fold")
+            raise InvalidRequest("`fold` must be left or right", pointer="fold")
         if request.at is not None:
             request = request._replace(at=plain_version(request.at))
             check_range("at", request.at, 0, MAX_VERSION)
@@ -146,15 +143,12 @@ class Aggregation:
     async def _fold_page(
         self, state: dict[str, Any], at: int | None, last: int, direction: Direction
     ) -> tuple[dict[str, Any], int | None]:
-        """Fold the page that begins at version `at` into `state`.
-
-        Returns the new state, and the version at which the next page begins.
-        """
+        """Fold the page that begins at version `at` into `state`. Returns the new state and the next version."""
         stream_id, until_us = self._request.stream_id, self._until_us
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
-        # A snapshot cannot make up for removed events in a right fold, which reaches the oldest events last.
+        # Without a snapshot to start from, the stream's first events are required. A right fold never has one.
         if at is None or direction == "backward":
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)

@@ -86,10 +86,7 @@ def end_of_removal(
 
 
 def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
-    """Raise NotCovered if no snapshot covers the events before version `end`.
-
-    System streams need no snapshot, because none can be saved for them.
-    """
+    """Raise NotCovered if no snapshot covers the events before version `end`. System streams are exempt."""
     if stream_id.startswith(SYSTEM_PREFIX):
         return
     if latest is None or latest.version < end - 1:

@@ -1,4 +1,4 @@
-"""Protects events from removal until each subscription has finished with ("settled") them."""
+"""Protects events from removal until every subscription has finished with them."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from shoal.types import ANY_VERSION
 SCAN_LIMIT: Final = 20_000
 """How many events of a stream one query reads. Appends continue between the queries."""
 LOSSES: Final = "$retention"
-"""The stream that records which events were removed before a subscription had settled them."""
+"""The stream that records which events were removed before a subscription had finished with them."""
 LOST: Final = "unsettled-events-removed"
 RECORDED_AT_ONCE: Final = 1_000
 """The maximum number of events that one command appends to the `LOSSES` stream."""
@@ -37,10 +37,9 @@ class Backlog(NamedTuple):
 
 
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
-    """Return the current time if the subscription has been stalled for too long, and None otherwise.
+    """Return the current time if the subscription has stalled for too long to protect old events, else None.
 
-    Such a subscription protects only recent events from removal. The result is always None while the clock is not
-    trusted, so that a large clock correction cannot end the protection.
+    The result is None while the clock is not trusted, so that a clock jump cannot end the protection.
     """
     now_us = context.steady_us()
     if now_us is None:
@@ -94,10 +93,7 @@ def selects_stream(selector: Selector, stream_id: str) -> bool:
 
 
 def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
-    """Return whether the selector may match an event that is about to be removed.
-
-    Only positions greater than `after` count. `removed` gives the last position of each type and tag being removed.
-    """
+    """Whether the selector may match any of the `removed` events at a position greater than `after`."""
     selection = selector.selection
     if selection.types:
         return any(removed.last_of("type", name) > after for name in selection.types)
@@ -108,11 +104,9 @@ def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
 
 
 async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
-    """Record in a system stream that subscriptions will miss events, because versions below `end` are removed.
+    """Durably record in a system stream that subscriptions will miss the versions below `end`.
 
-    The record is made durable before the removal, even if the disk is full
-    (`shoal.store.pipeline.proposal.needs_space`). Raises DiskFull if the reserved disk space is also used up, in which
-    case nothing may be removed.
+    On a full disk, the record uses the reserved space. Raises DiskFull if that fails too; nothing may then be removed.
     """
     for start in range(0, len(lost), RECORDED_AT_ONCE):
         part = lost[start : start + RECORDED_AT_ONCE]

@@ -30,10 +30,7 @@ class LocalScans:
         )
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """Return the values of a numeric field over time. Raises Timeout, TooBusy.
-
-        If reading all events times out, a sample is read instead.
-        """
+        """Return a numeric field's values over time, sampled if a full read times out. Raises Timeout, TooBusy."""
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
@@ -49,10 +46,7 @@ class LocalScans:
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction
     ) -> EventsPage:
-        """Return a page of the events whose metadata matches `relation`. Paging works as in `read_events`.
-
-        Raises InvalidRequest, Timeout, TooBusy.
-        """
+        """Return a page of the events whose metadata matches `relation`. Raises InvalidRequest, Timeout, TooBusy."""
         context = self._context
         backward = direction == "backward"
         if after is not None:

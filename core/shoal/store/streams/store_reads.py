@@ -1,7 +1,4 @@
-"""Reads across all streams, in position order.
-
-Positions up to `StoreMemory.base` are read from SQLite, and later positions from memory.
-"""
+"""Reads across all streams in position order, combining SQLite with the newer events in memory."""
 
 from __future__ import annotations
 
@@ -51,10 +48,7 @@ async def read_forward(
 async def read_backward(
     context: StoreContext, selection: EventFilter, after: int | None, count: int
 ) -> EventsPage:
-    """Return a page of the selected events before position `after`, in descending order.
-
-    If `after` is None, the page begins with the store's last event.
-    """
+    """Return a page of the selected events, going backward from before position `after` (None: from the end)."""
     memory = context.memory
     head, base, deletes = memory.state.position, memory.base, memory.deletes
     high = head if after is None else min(after - 1, head)
@@ -78,8 +72,8 @@ async def tail_all(
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
     """Yield (events, head) pairs indefinitely, with the selected events after position `at`.
 
-    `head` is None until a page reaches the end of the store. It is then the store's last position, and the caller must
-    wait for new events.
+    `head` is the store's last position if the page reaches it, and None otherwise. After a page with a `head`, the
+    caller must wait for new events.
     """
     limits = context.limits
     count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)

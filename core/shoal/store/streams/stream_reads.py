@@ -1,4 +1,4 @@
-"""Reads of one stream. Recent events come from the in-memory tail, and older ones from SQLite."""
+"""Reads of one stream. Recent events come from memory, and older ones from SQLite."""
 
 from __future__ import annotations
 
@@ -27,16 +27,13 @@ from shoal.types import (
 
 TAIL_PAGE = 500
 TAIL_BYTES = 256 * 1024
-"""The size limits for one page of `Streams.tail`.
-
-They are small, because a node may serve hundreds of tails at once.
-"""
+"""The size limit for one page of `Streams.tail`. It is small because a node may serve hundreds of such calls."""
 
 
 async def read_page(
     context: StoreContext, stream_id: str, start: int | None, count: int, page_bytes: int, *, backward: bool
 ) -> StreamPage:
-    """Return a page of a stream, combining rows from SQLite and from the in-memory tail."""
+    """Return a page of a stream, combining rows from SQLite and from memory."""
     memory = context.memory
     head = await live_head(context, stream_id)
     low, high = _version_range(head, start, backward=backward)
@@ -66,10 +63,7 @@ async def read_page_within(
     when: Span,
     backward: bool,
 ) -> StreamPage:
-    """Return a page as `read_page` does, but only with the events in the time range `when`.
-
-    A page may have fewer than `count` events even though more events follow.
-    """
+    """Like `read_page`, but only for events in the time range `when`. A short page does not mean the end."""
     memory = context.memory
     head = await live_head(context, stream_id)
     low, high = _version_range(head, start, backward=backward)
@@ -183,9 +177,9 @@ def listed(prefix: str, pattern: str | None, after: str | None, *, system: bool)
 def _join(
     stored: list[Row], in_tail: list[Row], expected: int, count: int, *, backward: bool, last: int
 ) -> list[Row]:
-    """Join the rows from SQLite and from the tail, in reading order.
+    """Join the rows from SQLite and from memory, in reading order.
 
-    If the byte limit cut a forward read from SQLite short, the tail's rows are left out to avoid a gap.
+    If the byte limit cut a forward read from SQLite short, the rows from memory are left out to avoid a gap.
     """
     if backward:
         return in_tail + stored

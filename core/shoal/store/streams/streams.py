@@ -109,10 +109,7 @@ class LocalStreams(InProcessStreams):
         return context.submit(command, writes[0].stream_id, size)
 
     async def _append_observed(self, command: Append, size: int) -> AppendedMany:
-        """Append, and emit telemetry events for each write.
-
-        `telemetry.Span` is not used, because its overhead would exceed the cost of the telemetry handlers.
-        """
+        """Append, and emit telemetry events for each write directly, because `telemetry.Span` is too slow here."""
         store_id, writes = command.store, command.writes
         if telemetry.enabled(telemetry.STREAM_WRITE_START):
             _emit_started(command)

@@ -1,5 +1,4 @@
-"""The node's side of subscriptions.
+"""The node's side of subscriptions: definitions, dispatch to consumers, replication of acks, parking and lag.
 
-This package manages definitions, the dispatch of events to consumers, the replication of acknowledgements, parked
-events and lag. The delivery rules themselves do no I/O, and are in `shoal.model.delivery`.
+The delivery rules themselves do no I/O, and are in `shoal.model.delivery`.
 """

@@ -18,8 +18,7 @@ POSITION_BYTES = 10
 class AckWriter:
     """Replicates a subscription's acks and nacks as `Settle` commands, and tracks the waiting callers.
 
-    The dispatcher calls `request`, `submit` and `finish` in that order. Each caller's future resolves to the new
-    checkpoint. Resetting the subscription changes its `life` number, and requires a new writer.
+    Call `request`, `submit` and `finish` in that order. A reset of the subscription requires a new writer.
     """
 
     def __init__(self, context: StoreContext, name: str, life: int) -> None:
@@ -43,10 +42,7 @@ class AckWriter:
         return self.requested
 
     def submit(self, settlement: Settlement) -> asyncio.Future[Any]:
-        """Submit the requested command. Raises ShoalError if the command is refused.
-
-        The caller must call `finish` whether or not the command is refused.
-        """
+        """Submit the requested command. Raises ShoalError if it is refused. Call `finish` in either case."""
         self.in_flight, self.requested = self.requested, None
         command = Settle(
             self._context.name,

@@ -1,8 +1,4 @@
-"""Serves the consumers of one subscription, by supplying time and I/O to its `Delivery` state machine.
-
-Only the dispatcher changes the `Delivery`. The dispatcher reads events from a `Source`, writes acknowledgements through
-an `AckWriter`, and keeps waiting consumers in `OpenCalls`.
-"""
+"""Serves the consumers of one subscription, by supplying time and I/O to its `Delivery` state machine."""
 
 from __future__ import annotations
 
@@ -39,10 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 class Dispatcher:
-    """Delivers the events of one subscription to its consumers.
-
-    `resumed` is true if an earlier leader may already have delivered events of this subscription.
-    """
+    """Delivers one subscription's events. `resumed` means that an earlier leader may have delivered some already."""
 
     def __init__(
         self,
@@ -75,10 +68,7 @@ class Dispatcher:
         )
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
-        """Initialise the delivery state, on creation or after a reset.
-
-        A batch that is being read during the reset is returned empty.
-        """
+        """Initialise the delivery state, on creation or after a reset."""
         self.delivery = delivery
         self._writer = AckWriter(self._context, self._name, delivery.life)
         self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
@@ -87,10 +77,7 @@ class Dispatcher:
     # -- delivering ------------------------------------------------------------------------------
 
     async def pull(self, consumer: str, count: int, wait_ms: int) -> list[Delivered]:
-        """Lease up to `count` events.
-
-        Waits up to `wait_ms` for the first event. Returns no events if the consumer has left.
-        """
+        """Lease up to `count` events, waiting up to `wait_ms` for the first. Returns [] if the consumer has left."""
         call = self._enter(consumer)
         try:
             return await self._take(call, count, wait_ms)
@@ -107,8 +94,7 @@ class Dispatcher:
     async def keep_alive(self, consumer: str, wait_ms: int) -> str | None:
         """Keep a consumer registered for `wait_ms`. With strategy `single`, returns the name of the active consumer.
 
-        Cancellation means that the consumer's process has ended. The consumer is then removed at once, unless it has
-        another keep-alive call open.
+        Cancellation counts as a crash and removes the consumer, unless it has another keep-alive call open.
         """
         self._require_running()
         self._keep_alives[consumer] += 1
@@ -127,8 +113,8 @@ class Dispatcher:
     async def push(self, consumer: str, prefetch: int) -> AsyncGenerator[list[Delivered], None]:
         """Yield batches of leased events to a consumer until it leaves, keeping at most `prefetch` events leased.
 
-        If the generator is closed, the consumer is treated as lost. Raises LeaseExpired if the consumer has settled
-        nothing for too long; other consumers then get its events.
+        Closing the generator counts as a crash of the consumer. Raises LeaseExpired if the consumer has not acked,
+        nacked or extended a lease for too long.
         """
         call = self._enter(consumer, pushed=True)
         try:
@@ -146,7 +132,7 @@ class Dispatcher:
         if call.timed_out:
             options = self.delivery.options
             raise LeaseExpired(
-                f"consumer {consumer!r} has not settled or extended a lease for {options.consumer_timeout_ms} ms "
+                f"consumer {consumer!r} has not acked, nacked or extended a lease for {options.consumer_timeout_ms} ms "
                 f"after an ack timeout; late acks are accepted until the events are redelivered. Reconnect to continue"
             )
 
@@ -208,10 +194,7 @@ class Dispatcher:
         return batch
 
     def _wake_or_listen(self) -> None:
-        """Wake the waiting consumers if there is more to read, and otherwise listen for new events.
-
-        Every read makes the source stop listening, so listening must be restarted here.
-        """
+        """Wake the waiting consumers if there is more to read. Otherwise resume listening for new events."""
         if self._calls.waiting:
             if self._can_read_more(self.delivery):
                 self._wake()
@@ -239,8 +222,7 @@ class Dispatcher:
             items = await self._lease_next(delivery, consumer, count)
             if not items:
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
-                    # Replicate now, even if `ack_durability` is `lazy`: the consumer gets no more events until its acks
-                    # are stored.
+                    # Replicate even `lazy` acks now, because the consumer gets no more events until they are stored.
                     self._replicate_soon()
                 break
             batch = await self._load_batch(delivery, items)
@@ -249,8 +231,7 @@ class Dispatcher:
     async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
         """Read from the source until events can be leased to `consumer`, and return the leased items.
 
-        Events that are reserved for other consumers do not stop the reading. The result is empty if the source is
-        exhausted or the limit on outstanding events is reached.
+        The result is empty if the source is exhausted or the limit on outstanding events is reached.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -268,10 +249,7 @@ class Dispatcher:
             wanted = count
 
     async def _load_batch(self, delivery: Delivery, items: Sequence[Item]) -> list[Delivered]:
-        """Load as many of the leased events as fit in memory, and release the other leases.
-
-        After an error or a reset, all leases are released.
-        """
+        """Load as many leased events as fit in memory, and release the other leases (all, on an error or reset)."""
         batch: list[Delivered] = []
         try:
             rows = await self._rows_of(delivery, items)
@@ -303,10 +281,7 @@ class Dispatcher:
             self._replicate_soon()
 
     async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
-        """Load as many of the items' rows as fit in memory, keyed by position.
-
-        An event that was deleted after it entered the delivery window is settled instead.
-        """
+        """Load as many of the items' rows as fit in memory, keyed by position. Drops the items of deleted events."""
         rows = {item.position: item.row for item in items if item.row is not None}
         missing = [item for item in items if item.row is None]
         for item in items:
@@ -384,7 +359,7 @@ class Dispatcher:
         )
 
     def _set_timer(self) -> None:
-        """Set the timer for the next deadline of the delivery."""
+        """Set the timer for the earliest deadline that the `Delivery` state machine has."""
         now_ms = self._context.now_ms()
         due_ms = None if self._end_error is not None else self.delivery.next_deadline_ms()
         if due_ms == self._timer_ms:
@@ -425,10 +400,7 @@ class Dispatcher:
         return self.delivery.options.ack_durability == "lazy"
 
     async def ack(self, leases: Sequence[Lease]) -> int:
-        """Acknowledge leased events, and return the checkpoint.
-
-        Raises the errors of `Delivery.ack`, and any error from replicating the acks.
-        """
+        """Acknowledge leased events, and return the checkpoint. Raises `Delivery.ack` and replication errors."""
         self._require_running()
         self._expire()
         self.delivery.ack(leases, self._context.now_ms(), self._context.memory.state.position)
@@ -460,24 +432,21 @@ class Dispatcher:
         self._set_timer()
 
     async def ack_through(self, position: int) -> int:
-        """Settle all delivered events up to a position."""
+        """Acknowledge all delivered events up to a position."""
         self._require_running()
         self._expire()
         self.delivery.ack_through(position)
         return await self._settle()
 
     async def ack_items(self, items: Sequence[Item]) -> int:
-        """Settle delivered events."""
+        """Acknowledge delivered events."""
         self._require_running()
         self._expire()
         self.delivery.ack_items(items)
         return await self._settle()
 
     async def skip_parked(self, after: int, through: int) -> int:
-        """Discard the parked events in a range of positions, and return how many.
-
-        Events that are currently being delivered are left alone.
-        """
+        """Discard the parked events in a range of positions, except those being replayed, and return how many."""
         context, skipped = self._context, 0
         async with self._lock:  # The lock keeps a concurrent replay from leasing these events meanwhile.
             delivery = self.delivery
@@ -499,7 +468,8 @@ class Dispatcher:
 
     async def _settle(self) -> int:
         delivery = self.delivery
-        self._wake()  # The delivery window may have room again, or a stream may have been unblocked.
+        # There may be room for more outstanding events now, or a stream may have been unblocked.
+        self._wake()
         self._set_timer()
         if not delivery.unreplicated and not self._is_replicating:
             return delivery.checkpoint
@@ -528,10 +498,7 @@ class Dispatcher:
             self._lazy_timer = self._loop.call_later(delay_s, self._replicate_soon)
 
     def _replicate_soon(self) -> asyncio.Future[int]:
-        """Schedule one command that replicates all changes of this event loop iteration.
-
-        Returns a future for the new checkpoint.
-        """
+        """Schedule one command for all changes of this loop iteration. Returns a future for the new checkpoint."""
         self._cancel_lazy_timer()
         if self._writer.idle:
             self._loop.call_soon(self._submit, self.delivery, self._writer)
@@ -543,11 +510,7 @@ class Dispatcher:
             self._lazy_timer = None
 
     def _submit(self, delivery: Delivery, writer: AckWriter) -> None:
-        """Submit the requested `Settle` command.
-
-        `delivery` and `writer` are passed in, because a reset may replace both attributes before the command is
-        decided.
-        """
+        """Submit the requested `Settle` command for `delivery`, even if a reset has replaced `self.delivery`."""
         if writer.requested is None:  # the writer was stopped
             return
 

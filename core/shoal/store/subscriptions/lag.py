@@ -15,10 +15,7 @@ from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 
 BLOCK_EVENTS: Final = 5_000
-"""The maximum number of matches in a `_Block`.
-
-Also limits the positions that one search step scans without an index.
-"""
+"""The most matches in a `_Block`, and the most positions that one search step scans without an index."""
 INDEXED_POSITIONS: Final = 1_000_000
 PAYLOAD_ROWS: Final = 1_000
 PAYLOAD_BYTES: Final = 1024 * 1024
@@ -42,16 +39,13 @@ class _Block:
 
 
 class Lag:
-    """Counts the events that a subscription has yet to process.
-
-    Resetting the subscription changes its `life` number, and requires a new counter.
-    """
+    """Counts the events that a subscription has yet to process. A reset of the subscription needs a new counter."""
 
     def __init__(self, context: StoreContext, selector: Selector, life: int) -> None:
         self.selector = selector
         self.life = life
         self.reached = 0
-        """Every matching event up to this position is settled."""
+        """The subscription has finished with every matching event up to this position."""
         self._context = context
         self._settled: Sequence[int] = ()
         self._searched = 0
@@ -73,9 +67,9 @@ class Lag:
         )
 
     def advance(self, reached: int, settled: Sequence[int]) -> None:
-        """Note that the events up to position `reached` are settled.
+        """Note that the subscription has finished with the events up to position `reached`.
 
-        `settled` lists further settled positions, in ascending order.
+        `settled` lists later positions that it has also finished with, in ascending order.
         """
         self._settled = settled
         self.reached = max(self.reached, reached)
@@ -97,10 +91,7 @@ class Lag:
             block.outdated = True
 
     async def count(self, steps: int, payloads: int) -> None:
-        """Continue counting. Runs at most `steps` searches and decodes at most `payloads` new event payloads.
-
-        Raises Timeout.
-        """
+        """Continue counting, with at most `steps` searches and `payloads` decoded payloads. Raises Timeout."""
         async with self._lock:
             limit = None if self.selector.residual is None else self._searched + payloads
             head = self._context.memory.state.position

@@ -9,8 +9,7 @@ from collections.abc import Callable
 class OpenCall:
     """A consumer's pull or push call that is in progress.
 
-    `left` is true once the consumer has left or was removed. `timed_out` is true if the consumer was removed because it
-    settled nothing for too long.
+    `left` is true once the consumer has left or was removed, and `timed_out` if it was removed for inactivity.
     """
 
     __slots__ = ("consumer", "left", "timed_out", "woken")

@@ -1,7 +1,6 @@
-"""Reads the events of a subscription: from the database, from the tail in memory, and as they are appended.
+"""Reads the events of a subscription: from the database, from memory, and as they are appended.
 
-One cursor covers all three sources, so that no event is missed or repeated when a subscription catches up. Events are
-read only on demand, so a slow consumer costs no memory.
+One cursor covers all three, so no event is missed or repeated. Reading is on demand, so no backlog fills memory.
 """
 
 from __future__ import annotations

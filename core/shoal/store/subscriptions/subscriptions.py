@@ -81,10 +81,7 @@ COUNTING_STEPS = 200
 COUNTING_SECONDS = 3
 """How long `count_lags` may delay the collection of metrics."""
 IDLE_DISPATCHERS = 16
-"""The number of extra dispatchers allowed before idle dispatchers are dropped.
-
-A cleanup runs when there are `2 * n + IDLE_DISPATCHERS` dispatchers, where `n` is the number left by the last cleanup.
-"""
+"""Idle dispatchers are dropped when the total reaches twice the number left by the last cleanup, plus this many."""
 _FIXED_FIELDS = ("type", "selector", "start_from")
 
 
@@ -160,7 +157,7 @@ class LocalSubscriptions(Subscriptions):
         check_subscription_name(name, context.limits)
         if "type" not in fields:
             raise InvalidRequest(
-                "type is missing: specify how the subscription selects events", pointer="/type"
+                "`type` is missing: specify how the subscription selects events", pointer="/type"
             )
         definition = make_definition(
             fields["type"], fields.get("selector"), fields.get("start_from"), context.limits
@@ -272,9 +269,7 @@ class LocalSubscriptions(Subscriptions):
     async def _require_current(self, name: str, check: Check | None) -> SubscriptionState:
         """Await a linearizable read barrier, and return the current state of a subscription.
 
-        Callers put the state's `created_us` into their commands, so that a command cannot affect a later subscription
-        with the same name. `check` raises an error if the caller may not use the subscription. Also raises the errors
-        of `read_barrier`.
+        Raises the errors of `read_barrier`, and of `check`, which verifies that the caller may use the subscription.
         """
         check_subscription_name(name, self._context.limits)
         await self._context.read_barrier("linearizable")
@@ -284,9 +279,9 @@ class LocalSubscriptions(Subscriptions):
         return state
 
     def _require_same(self, name: str, created_us: int) -> SubscriptionState:
-        """Return the subscription's state, or raise NotFound if the subscription was deleted and created again.
+        """Return the subscription's state. Raises NotFound unless its creation time is still `created_us`.
 
-        The caller may not be authorised to use the new subscription.
+        This keeps a caller from reaching a new subscription of the same name, which it may not be authorised to use.
         """
         state = self._state(name)
         if state.created_us != created_us:
@@ -348,9 +343,8 @@ class LocalSubscriptions(Subscriptions):
     ) -> AsyncGenerator[builtins.list[Delivered], None]:
         """Yield batches of events indefinitely, keeping at most `prefetch` events leased to the consumer.
 
-        Closing the generator is treated as a crash of the consumer. The `check` callback raises an error if the caller
-        may not use the subscription. Raises NotFound if the subscription is missing or gets deleted, and AlreadyExists
-        if the consumer is already connected.
+        Closing the generator counts as a crash of the consumer. `check` raises if the caller is not authorised. Raises
+        NotFound if the subscription is missing or gets deleted, and AlreadyExists if the consumer is already connected.
         """
         check_text(consumer, CONSUMER_BYTES, "consumer")
         if prefetch is not None:
@@ -383,8 +377,7 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # Other tasks can change the delivery state while a position is looked up. Repeat until a pass needs no
-            # lookup.
+            # Other tasks can change the delivery state during a lookup, so repeat until a pass needs no lookup.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             items = dispatcher.delivery.find(wanted)
@@ -402,10 +395,7 @@ class LocalSubscriptions(Subscriptions):
         return await dispatcher.ack_items(list(items.values()))
 
     async def _position_of(self, stream_id: str, version: int) -> int:
-        """The position of an event, or 0 if it was deleted.
-
-        A deleted event counts as settled, because it is no longer delivered.
-        """
+        """Return the position of an event, or 0 if it was deleted and so needs no acknowledgement."""
         try:
             return (await self._streams.read_event(stream_id, version)).position
         except (NotFound, StreamNotFound, StreamTombstoned) as error:
@@ -423,7 +413,7 @@ class LocalSubscriptions(Subscriptions):
     ) -> int:
         _check_count(leases, "leases")
         if action not in ("retry", "park", "skip"):
-            raise InvalidRequest("action must be retry, park or skip", pointer="action")
+            raise InvalidRequest("`action` must be retry, park or skip", pointer="action")
         if delay_ms is not None:
             check_range("delay_ms", delay_ms, 0, MAX_DELAY_MS)
         if reason:
@@ -629,10 +619,7 @@ class LocalSubscriptions(Subscriptions):
         return found
 
     async def count_lags(self) -> None:
-        """Update the lag counts that `metrics` reports.
-
-        If the store cannot be read, each lag stays an upper bound that includes the positions not yet searched.
-        """
+        """Update the lag counts that `metrics` reports. If the store cannot be read, they stay upper bounds."""
         with suppress(TimeoutError, ShoalError):  # metrics are needed most when reads fail
             subscriptions = self._context.memory.subscriptions
             async with asyncio.timeout(COUNTING_SECONDS):
@@ -687,8 +674,7 @@ class LocalSubscriptions(Subscriptions):
             *(dispatcher.close() for dispatcher in dispatchers), return_exceptions=True
         ):
             if isinstance(outcome, BaseException) and not isinstance(outcome, ShoalError):
-                # A ShoalError is ignored: it only means that some acks were not stored, so their events are
-                # redelivered.
+                # A ShoalError is ignored: it only means that some acks were lost and their events are redelivered.
                 raise outcome
         self._dispatchers.clear()
 
@@ -705,10 +691,7 @@ def _check_count(values: Any, pointer: str) -> None:
 
 
 def _span(position: int | None) -> tuple[int, int]:
-    """Return the range (after, through) that covers only `position`, or all positions if `position` is None.
-
-    Raises InvalidRequest.
-    """
+    """Return the range (after, through) that covers only `position`, or everything if None. Raises InvalidRequest."""
     if position is None:
         return 0, MAX_VERSION
     check_range("position", position, 1, MAX_VERSION)
