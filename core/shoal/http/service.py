@@ -67,7 +67,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
 )
 
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
-"""Handlers that run work in a thread and are read-only, although they take no `ReadQuery`."""
+"""Read-only handlers that take no `ReadQuery`. Like other reads, they are cancelled if the client disconnects."""
 
 _log = logging.getLogger(__name__)
 

@@ -28,10 +28,7 @@ def load_certificate(certificate: Path, key: Path) -> ssl.SSLContext:
 
 
 def _encoding_error(*files: Path) -> str:
-    """Describe a text encoding error in the files, or return "" if there is none.
-
-    OpenSSL does not report such errors.
-    """
+    """Describe a text encoding error in the files, which OpenSSL would not report. Return "" if there is none."""
     for file in files:
         try:
             read_text(file.read_bytes())

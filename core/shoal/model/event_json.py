@@ -1,9 +1,7 @@
-"""The JSON shape of events and snapshots: as the server writes it, the client reads it, and commands print it.
+"""The JSON shape of events and snapshots: as the server writes it, the client reads it, and the CLI prints it.
 
-In a JSON response, a JSON payload has exactly the bytes that were stored, and any other payload is base64. In a CBOR
-response, JSON and CBOR payloads are decoded into CBOR values, and any other payload is a byte string.
-
-The client has its own structs for the same fields, because their types tell msgspec to leave payloads undecoded.
+A JSON response has JSON payloads exactly as stored, and other payloads in base64. A CBOR response has JSON and CBOR
+payloads as CBOR values, and other payloads as byte strings.
 """
 
 from __future__ import annotations

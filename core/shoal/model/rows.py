@@ -1,8 +1,4 @@
-"""The row format of a recorded event, both in memory and as read from SQLite, and the indexes of its fields.
-
-A row is a plain tuple, because SQLite returns tuples and building an object for every event would be slow. Read a field
-as `row[VERSION]`; mypy knows the type of each field.
-"""
+"""The row format of a recorded event: a plain tuple as SQLite returns it, for speed. Read a field as `row[VERSION]`."""
 
 from __future__ import annotations
 

@@ -1,5 +1,1 @@
-"""One node: the journal, databases and stores of one data directory.
-
-This package connects storage, consensus and stores, and makes and restores backups. It has no network code;
-`shoal.cluster` and `shoal.server` add that.
-"""
+"""One node without its network code: the journal, databases and stores of a data directory, and their backups."""

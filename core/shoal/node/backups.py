@@ -1,8 +1,7 @@
 """Backups of a running node: all its databases as one file, sent in parts while the node continues to serve.
 
-Events are read in small transactions. All other data must be read in one transaction, during which SQLite cannot
-truncate its write-ahead logs. That data is therefore spooled to a temporary file first, so that a slow receiver cannot
-keep the transaction open. The temporary file disappears when the process exits.
+Events are read in small transactions. All other data needs one transaction, which keeps SQLite from truncating its
+write-ahead logs. That data is spooled to a temporary file, so that a slow receiver cannot prolong the transaction.
 """
 
 from __future__ import annotations
@@ -96,7 +95,7 @@ class Backups:
             began, entries = loop.time(), counters.entries
 
     def _head(self, before: Since | None) -> BackupHead:
-        """Return the file's header. Raises InvalidRequest if the previous backup has a different history id."""
+        """Return the file's header. Raises InvalidRequest if `before` is from another cluster or predates a restore."""
         node = self._node
         history = history_id(node.driver.core.configuration, node.info()["cluster_id"], 0)
         made_us = node.dependencies.clock.epoch_ms() * 1_000
@@ -168,11 +167,7 @@ def _framed(writer: BackupWriter, chunks: Iterator[bytes]) -> Iterator[bytes]:
 def _spooled(
     parts: Iterator[bytes], directory: str, has_space: Callable[[], bool]
 ) -> Generator[bytes, None, None]:
-    """Spool all parts to a temporary file, then yield them. If the disk fills up, yield the rest without spooling.
-
-    A slow receiver then keeps the read transaction open. This is harmless, because a node with a full disk accepts no
-    appends, so its write-ahead logs do not grow.
-    """
+    """Spool all parts to a temporary file, then yield them. If the disk fills up, yield the rest without spooling."""
     left: Iterator[bytes] = iter(())
     with SpooledTemporaryFile(IN_MEMORY_BYTES, dir=directory) as file:
         for part in parts:

@@ -1,7 +1,6 @@
-"""Tracks how long the board's clock has been synchronised without a jump. Retention by age depends on this.
+"""Tracks how long the board's clock has been synchronised, by the rules in shoal.model.time.steady_time.
 
-The rules are in shoal.model.time.steady_time. The state is kept in a file across restarts. That file describes the
-local clock, so it is neither replicated nor part of a backup.
+The state is saved in a file that describes the local clock, and so is neither replicated nor part of a backup.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Confirms a new feature level for a Raft group, and chooses the initial level of a new group.
-
-See shoal.model.machine.feature_levels for what a level is.
-"""
+"""Raises the feature level of a Raft group, and chooses that of a new group. See shoal.model.machine.feature_levels."""
 
 from __future__ import annotations
 
@@ -16,11 +13,7 @@ from shoal.raft.membership import with_level
 
 
 class FeatureLevel:
-    """Reads and raises the feature level.
-
-    The callback `raise_files` durably writes a level into this node's files, so that older releases refuse to open
-    them.
-    """
+    """Reads and raises the feature level. The callback `raise_files` durably records a level in this node's files."""
 
     def __init__(
         self,
@@ -37,7 +30,7 @@ class FeatureLevel:
         """Returns a map from each other member's id to its highest supported level, or to 0 if it has not connected."""
 
     def status(self) -> LevelStatus:
-        """Return the confirmed level, the latest level, and the reasons why the latest cannot be confirmed yet."""
+        """Return the level in force, the latest level, and the reasons why the level cannot be raised yet."""
         confirmed = self._configuration().feature_level
         waits_for = [
             f"{node_id} has not connected since this node started"
@@ -49,10 +42,9 @@ class FeatureLevel:
         return LevelStatus(confirmed, LATEST_LEVEL, changes_between(confirmed, LATEST_LEVEL), waits_for)
 
     async def confirm(self, level: int) -> None:
-        """Raise the feature level to the latest, if necessary. Earlier releases can then no longer open the data.
+        """Raise the feature level to `level`, if necessary. Earlier releases can then no longer open the data.
 
-        `level` is the level that the operator intends to confirm. Raises InvalidRequest if `level` is not the latest,
-        and Unavailable while a member does not support it. Also raises NoLeader and Timeout.
+        Raises InvalidRequest unless `level` is the latest, Unavailable while a member lacks it, NoLeader and Timeout.
         """
         self._changes.require_leader()
         status = self.status()
@@ -71,10 +63,9 @@ class FeatureLevel:
         await self._changes.make(lambda before: with_level(before, status.latest))
 
     async def begin(self) -> None:
-        """Initialise a new group with a fresh history id and the latest level that all members support.
+        """Give a group that has never had a store a random history id, and the latest level that all members support.
 
-        A group is new if it has never had a store. A member that has not connected is assumed to run this release,
-        which is safe because there is no data yet to misread. Raises NoLeader, Unavailable, Timeout.
+        A member that has not connected is assumed to run this release. Raises NoLeader, Unavailable, Timeout.
         """
         understood = min([LATEST_LEVEL, *filter(None, self.others().values())])
         level = max(self._configuration().feature_level, understood)

@@ -1,9 +1,7 @@
 """A node with a journal and no databases: a witness, or a node whose databases are being copied from the leader.
 
-A witness keeps only the entries that a full member may still lack. It applies no entries, and drops a journal segment
-once every full member has stored the segment's entries. When the journal reaches `storage.witness_bytes`, the witness
-refuses new entries but still votes. It never drops entries to make room, because it may have the last copy of
-acknowledged events.
+A witness keeps only the entries that a full member may still lack. At `storage.witness_bytes`, it refuses new entries
+but still votes. It never drops entries to make room, because it may have the last copy of acknowledged events.
 """
 
 from __future__ import annotations
@@ -90,10 +88,7 @@ class JournalOnly:
             self._sequencer.take(entries)
 
     def _accepts(self, message: Message) -> bool:
-        """Return whether a leader's message fits in memory or, on a witness, in the journal.
-
-        A message that does not fit is dropped. If it were queued, its journal write would block and delay later votes.
-        """
+        """Return whether a leader's message fits in memory or, on a witness, in the journal. If not, it is dropped."""
         if not isinstance(message, Append):
             return True
         if not self._driver.core.is_witness:

@@ -26,9 +26,8 @@ _log = logging.getLogger("shoal.node")
 class RaftLeadership:
     """Implements shoal.store.pipeline.context.Leadership with Raft.
 
-    A new leader serves requests once it has applied everything committed before its term. The callbacks in `on_change`
-    are called when role, leader, term or members may have changed. If the group has no stores yet, the leader awaits
-    `begin_group` before it creates the configured stores.
+    The callbacks in `on_change` run when role, leader, term or members may have changed. The leader awaits
+    `begin_group` before it creates the group's first store.
     """
 
     def __init__(
@@ -83,10 +82,7 @@ class RaftLeadership:
 
     @property
     def has_decided_all(self) -> bool:
-        """Whether this node is the leader, is ready to serve, and has applied every committed entry.
-
-        A quorum may commit entries before the local disk has written them, and they are applied only after that write.
-        """
+        """Whether this node is the leader, is ready to serve, and has applied every committed entry."""
         return self.serves and self._driver.core.log.commit <= self._sequencer.decider.applied_index
 
     @property
@@ -131,10 +127,9 @@ class RaftLeadership:
             task.cancel()
 
     async def _make_wanted(self, stores: Stores) -> None:
-        """Create the configured stores that are missing, ignoring the limit on the number of stores.
+        """Create the missing configured stores, even beyond the limit on stores.
 
-        Failures are retried for as long as this node is the leader. On a standalone node, a failure during startup
-        aborts the startup instead.
+        Failures are retried while this node is the leader, except that they abort the startup of a standalone node.
         """
         while self.serves:
             try:

@@ -1,7 +1,4 @@
-"""A node without a network interface: the journal, databases, sequencer and stores of one data directory.
-
-This module connects storage, consensus and stores. Both `shoal.open` (embedded.py) and `shoald` (shoal.server) use it.
-"""
+"""A node without a network interface: the journal, databases, sequencer and stores of one data directory."""
 
 from __future__ import annotations
 
@@ -66,10 +63,7 @@ _log = logging.getLogger("shoal.node")
 
 
 class Node:
-    """A running node.
-
-    The future `failed` is set to an exception when the storage can no longer be trusted. The process must then exit.
-    """
+    """A running node. If its storage can no longer be trusted, the future `failed` is set and the process must exit."""
 
     def __init__(self, config: Config, dependencies: Dependencies) -> None:
         self.config = config
@@ -85,10 +79,7 @@ class Node:
         self.failed: asyncio.Future[None] = self._loop.create_future()
         self.notes: list[str] = []
         self.install: Importer | ManifestOnly | None = None
-        """A complete copy of another node's databases, if any.
-
-        It replaces the local databases when this node closes.
-        """
+        """A received copy of another node's databases, if any, which replaces the local ones when this node closes."""
         self._threads = Threads(config, dependencies)
         self.helper = self._threads.helper
         self._clock_watch = ClockWatch(dependencies.clock, config.data_dir, self.helper)
@@ -265,10 +256,7 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """Set the feature level and history id of a new group.
-
-        A group whose stores were all dropped is not new. It keeps its level, so that it can still be downgraded.
-        """
+        """Initialise a group that has never had a store. Any other keeps its feature level, to allow a downgrade."""
         if self._engine.is_new:
             await self.feature_level.begin()
 
@@ -430,10 +418,7 @@ class Node:
         }
 
     async def verify(self) -> Verification:
-        """Verify all readable data in every store. This takes a while, and appends continue meanwhile.
-
-        Raises ShuttingDown if the node closes before it is done.
-        """
+        """Verify every store while appends continue. This is slow. Raises ShuttingDown if the node closes first."""
         async with self._verifying:
             self.sequencer.decider.flush()
             self._writer.commit()
@@ -539,10 +524,7 @@ class Threads:
         await run_job(self.writer, lambda: None)
 
     async def stop(self, last: Callable[[], object]) -> None:
-        """Let every thread finish its queue and exit.
-
-        `last` runs on the writer's thread after the other threads exit.
-        """
+        """Let every thread finish its queue and exit. The writer's thread exits last, after running `last`."""
         fetching = (self.reader, self.fetch, self.conditions)
         for worker in (*fetching, self.helper, self.journal):
             await run_job(self.writer, worker.close)
@@ -571,11 +553,7 @@ async def start_raft(
 async def verify_stores(
     names: Sequence[str], engine: Engine, dependencies: Dependencies, progress: Callable[[str, int], None]
 ) -> Verification:
-    """Verify the committed data of the named stores on a separate thread.
-
-    An exception from `progress` aborts the verification. If the caller is cancelled, the thread stops at its next
-    progress report.
-    """
+    """Verify the committed data of the named stores on a separate thread. An exception from `progress` aborts it."""
     found = Verification()
     abandoned = threading.Event()
 

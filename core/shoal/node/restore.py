@@ -1,10 +1,7 @@
-"""Creates a data directory from backup files, for `shoal restore`.
+"""Creates a data directory from backup files, for `shoal restore`. All functions do blocking I/O.
 
-No node may use the directory during the restore. All functions do blocking I/O.
-
-The databases are built and verified like a copy from another node (`shoal.storage.transfer.importer`). Until they are
-complete, `db/CURRENT` marks the directory as being restored, and every release refuses to start on it. Only the last
-step points `db/CURRENT` at the new databases, so an interrupted restore can simply be run again.
+Until the last step, `db/CURRENT` says that a restore is in progress, and no node will start on the directory. An
+interrupted restore can simply be run again.
 """
 
 from __future__ import annotations
@@ -44,11 +41,10 @@ _HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 def restore(
     backups: Sequence[BackupFile], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
 ) -> Identity:
-    """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new node.
+    """Fill the empty directory `config.data_dir` from the backups, and return the identity of the new one-node cluster.
 
-    The node gets a new incarnation and a new history id, and is the only member of its group. `progress` is called with
-    the size of each chunk that was read. Raises InvalidRequest if the files do not form a chain, and ConfigError if the
-    directory is not empty. Also raises DataDirLocked, DiskFull and StorageError.
+    `progress` is called with the size of each chunk read. Raises InvalidRequest if the files do not form a chain,
+    ConfigError if the directory is not empty, DataDirLocked, DiskFull and StorageError.
     """
     require_chain(backups)
     for backup in backups:

@@ -1,7 +1,6 @@
 """A clock that takes the time from other nodes or from an operator, by the rules in shoal.model.time.shared_time.
 
-That time is saved, so that a restart of `shoald` does not lose it. It is saved as an offset from the monotonic clock,
-which keeps running until the machine restarts.
+The time is saved as an offset from the monotonic clock, so it survives a restart of `shoald` but not a reboot.
 """
 
 from __future__ import annotations
@@ -50,10 +49,7 @@ class _TimeReport(NamedTuple):
 
 
 class SharedClock:
-    """A `Clock` that uses the system clock while that is synchronised, and otherwise time from a peer or operator.
-
-    `event_time` decides which timestamps events get.
-    """
+    """A `Clock` that uses the system clock while that is synchronised, and otherwise time from a peer or operator."""
 
     def __init__(self, clock: Clock, own_id: str) -> None:
         self.event_time = EventTime()

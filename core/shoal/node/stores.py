@@ -29,11 +29,7 @@ from shoal.store.state.memory import StoreMemory
 
 
 class Stores:
-    """The open stores of a node.
-
-    `readers` is shared with the `ReadSetFetcher`, which reads the stored data that the state machine needs. `history`
-    returns the history id of a store, given the index of the log entry that created the store.
-    """
+    """The open stores of a node. `history` maps the log index of a store's creation to the store's history id."""
 
     def __init__(
         self,
@@ -79,10 +75,7 @@ class Stores:
         return MappingProxyType(self._open)
 
     def store(self, name: str) -> LocalStore:
-        """Return the store with this name, or raise NotFound.
-
-        Raises NoLeader instead if the store is configured but this node has not yet applied the entry that creates it.
-        """
+        """Return the named store. Raises NotFound, or NoLeader if it is configured and this node may be behind."""
         found = self._open.get(name)
         if found is None and not self._leadership.serves and self._is_configured(name):
             raise NoLeader(
@@ -98,10 +91,7 @@ class Stores:
     # -- creating and dropping -------------------------------------------------------------------
 
     async def create(self, name: str) -> LocalStore:
-        """Create a store, unless it exists.
-
-        Raises InvalidRequest for a bad name or too many stores, NotFound if it was dropped again meanwhile.
-        """
+        """Create a store, unless it exists. Raises InvalidRequest, or NotFound if it is dropped again meanwhile."""
         if not valid_store_name(name):
             raise InvalidRequest(
                 "a store name must be 1 to 64 letters, digits, '_', '.' or '-'", pointer="store"
@@ -126,10 +116,7 @@ class Stores:
         await self._until_served(name)
 
     async def await_store(self, name: str) -> None:
-        """If the store is not open, catch up with the committed log, because the store may have just been created.
-
-        Raises NoLeader, Timeout.
-        """
+        """Catch up with the log if the store is missing, since it may be new. Raises NoLeader, Timeout."""
         if name in self._open or (self._leadership.serves and not self._leadership.has_others):
             return
         index = await self._leadership.read_index(confirmed=True)

@@ -1,4 +1,1 @@
-"""What a node reports about itself.
-
-This includes Prometheus metrics, the OpenTelemetry export, recent log lines and the wear of the disk.
-"""
+"""What a node reports about itself: Prometheus metrics, OpenTelemetry, recent log lines and the wear of the disk."""

@@ -1,12 +1,8 @@
 """Prometheus metrics, collected from telemetry events, a node's own counters and the kernel.
 
-`METRICS` lists every metric with its type and help text, named without the prefix `shoal_`. A node's `stats()` returns
-plain numbers under keys of the form `name`, `name:label` or `name:label:label` (the last label may contain colons). A
-value from `stats()` replaces the value counted from events. A name that is not in `METRICS` is exported too, as a
-counter if it ends in `_total` and otherwise as a gauge.
-
-`shoal_bytes_written_total` and `shoal_event_bytes_total` both count from the start of the process, so their ratio is
-the measured write amplification.
+`METRICS` names them without the prefix `shoal_`. A node's `stats()` has keys of the form `name`, `name:label` or
+`name:label:label`, and overrides the values counted from events. An unlisted name is exported as a counter if it ends
+in `_total`, and otherwise as a gauge.
 """
 
 from __future__ import annotations
@@ -207,8 +203,7 @@ class Metrics:
     ) -> tuple[bytes, str]:
         """Return the metrics page and its content type. Safe to call from any thread.
 
-        `stats` contains the counters of the node and its HTTP server. The caller must read them on the thread that
-        updates them. With `names=False`, only the process metrics and `_NODE_METRICS` are included.
+        `stats` is a copy of the node's counters. With `names=False`, metrics that reveal store activity are omitted.
         """
         # prometheus_client takes 1.2 MB of memory, so it is imported only at the first scrape.
         from prometheus_client import (

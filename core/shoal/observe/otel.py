@@ -1,9 +1,7 @@
 """Exports telemetry events as OpenTelemetry spans and metrics, by OTLP over HTTP. Needs the extra `shoal[otel]`.
 
-The standard environment variables configure the export (`OTEL_EXPORTER_OTLP_ENDPOINT`, `OTEL_SERVICE_NAME`, ...). An
-event with a duration becomes a span that ends when the event arrives. The duration is also recorded in a histogram, in
-seconds. Counts and sizes become counters. The store is the only attribute of a metric, because stream ids would make
-the cardinality unbounded.
+The standard `OTEL_*` environment variables configure the export. Durations become spans and histograms; counts and
+sizes become counters. Metrics are labelled only by store, because stream ids would make the cardinality unbounded.
 """
 
 from __future__ import annotations
@@ -80,10 +78,7 @@ class Export:
 
 
 def attach_opentelemetry(node_id: str) -> Export:
-    """Start exporting all telemetry.
-
-    Raises ConfigError if `shoal[otel]` is not installed, and AlreadyExists if an export is already running.
-    """
+    """Start the export. Raises ConfigError without `shoal[otel]`, and AlreadyExists if an export is running."""
     try:
         from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
         from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter

@@ -51,10 +51,7 @@ class RecentLog:
         self.add(int(record.created * 1e6), record.levelname.lower(), record.getMessage() + cause)
 
     def after(self, number: int) -> list[LogLine]:
-        """Return the lines after line `number`.
-
-        A number beyond the last line predates a restart and gives all lines.
-        """
+        """Return the lines after line `number`, or all lines if `number` is too high, as it can be after a restart."""
         with self._lock:
             return [line for line in self._lines if line.number > number or number > self._count]
 

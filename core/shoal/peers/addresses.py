@@ -27,10 +27,9 @@ def interface_addresses() -> list[str]:
 
 
 def in_order(found: Iterable[tuple[str, str]], routes: str) -> list[str]:
-    """Return the addresses of (interface name, IPv4 address) pairs, those with a default route first.
+    """Return the addresses in `found`, starting with interfaces that have a default route in the table `routes`.
 
-    `routes` is the text of Linux's routing table. The order matters because a machine often has many container
-    networks, whose addresses other machines cannot reach.
+    The other interfaces are often container networks, which other machines cannot reach.
     """
     rows = [line.split() for line in routes.splitlines()]
     with_router = {row[0] for row in rows if row[1:2] == ["00000000"]}

@@ -19,7 +19,7 @@ BACKOFF_S_MAX: Final = 2.0
 RTT_SAMPLES: Final = 16
 """How many round-trip samples are kept, one per second. Few, so that a past delay soon stops affecting elections."""
 SILENT_MS: Final = 1_250
-"""A peer that is silent for this long is shown as down, but stays connected. Peers are pinged every second."""
+"""A peer that sends nothing for this long is shown as down, but stays connected. Peers are pinged every second."""
 EXTRA_PING_MS: Final = 250
 
 _log: Final = logging.getLogger("shoal.transport")

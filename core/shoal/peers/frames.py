@@ -1,9 +1,8 @@
 """The framing of messages between peers, inside TLS. This module does no I/O.
 
-A frame consists of a 4-byte big-endian length (of the bytes that follow), a byte of flags, and one CBOR item as its
-body. Flag 1 means that the body is an LZ4 block preceded by its size. Flag 2 marks a control message, which the
-transport handles itself. Flag 4 means that the body continues in the next frame. Nesting depth and size are limited,
-and the size limit also applies after decompression. CBOR tags are refused, because some have unbounded decoding cost.
+A frame is a 4-byte big-endian length of the rest, a byte of flags, and one CBOR item as its body. The flags are 1 for
+an LZ4-compressed body, 2 for a control message of the transport, and 4 if the body continues in the next frame. CBOR
+tags are refused, because some have unbounded decoding cost.
 """
 
 from __future__ import annotations
@@ -20,10 +19,7 @@ import msgspec
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 """The maximum size of a frame, before and after decompression. Any entry that a cluster accepts fits in one frame."""
 VALUE_BYTES_MAX: Final = 640 * 1024 * 1024
-"""The maximum size of a value that spans several frames.
-
-A node that used to be standalone may have log entries that are too large for one frame.
-"""
+"""The maximum size of a value that spans several frames, such as a large entry from a formerly standalone node."""
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
 
@@ -65,10 +61,7 @@ def _holder_of(kind: Any) -> Any:
 
 
 def encode(value: Any) -> bytes:
-    """Encode a plain value or a `ControlMessage` as one frame, or as several if it is large.
-
-    Raises FrameError if the value is too large for a receiver to accept.
-    """
+    """Encode a plain value or a `ControlMessage` as one or more frames. Raises FrameError if it is too large."""
     flags = 0
     if isinstance(value, ControlMessage):
         flags, value = _CONTROL, value.value

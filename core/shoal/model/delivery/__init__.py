@@ -1,5 +1,4 @@
-"""The delivery of one subscription as a pure state machine.
+"""A pure state machine that delivers a subscription's events. `shoal.store.subscriptions` supplies time and I/O.
 
-This package decides which consumer gets which event, when a lease expires, and when an event is retried or parked.
-`shoal.store.subscriptions` supplies time and I/O.
+An event is *settled* once it has been acknowledged, skipped or parked (dead-lettered).
 """

@@ -22,21 +22,12 @@ class _Consumer:
 
     @property
     def can_time_out(self) -> bool:
-        """Whether the consumer's inactivity timeout is running.
-
-        The timeout is suspended while the consumer has an open pull or push connection and none of its events is
-        overdue. An open connection alone proves nothing, because a kernel or a proxy still accepts data for a frozen
-        consumer.
-        """
+        """Whether the inactivity timeout applies: the consumer is disconnected, or has let a lease expire."""
         return not self.busy or self.grant.late
 
 
 class Consumers:
-    """The consumers of a subscription, in order of registration.
-
-    A *call* is one pull request or one push connection. A consumer is *busy* while its call is open. A `Grant` tracks
-    the events sent in one call.
-    """
+    """The consumers of a subscription, in order of registration. A *call* is one pull request or push connection."""
 
     def __init__(self) -> None:
         self._known: dict[str, _Consumer] = {}
@@ -53,10 +44,9 @@ class Consumers:
         return len(self._known)
 
     def begin_call(self, name: str, now_ms: int, *, pushed: bool = False) -> None:
-        """Register a consumer that starts a pull or, if `pushed`, opens a push connection.
+        """Register the start of a pull request or, if `pushed`, of a push connection.
 
-        Raises AlreadyExists while another call with the same consumer name is open, and TooBusy if there are too many
-        consumers.
+        Raises AlreadyExists if the consumer already has one open, and TooBusy if there are too many consumers.
         """
         consumer = self._known.get(name)
         if consumer is None:
@@ -84,7 +74,7 @@ class Consumers:
             consumer.seen_ms = now_ms
 
     def receive(self, grant: Grant, now_ms: int) -> None:
-        """Record that the consumer has settled or extended an event of `grant`, which counts as activity."""
+        """Record activity: the consumer has acked, nacked or extended an event of `grant`."""
         grant.last_seen_ms = now_ms
         consumer = self._known.get(grant.consumer)
         if consumer is not None:
@@ -92,7 +82,7 @@ class Consumers:
             consumer.last_activity = (grant.number, now_ms)
 
     def last_seen_ms(self, grant: Grant) -> int:
-        """Return when the consumer last settled or extended an event of `grant` or of an earlier grant."""
+        """Return when the consumer last acked, nacked or extended an event of `grant` or of an earlier grant."""
         consumer = self._known.get(grant.consumer)
         number, last_seen_ms = (0, 0) if consumer is None else consumer.last_activity
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
@@ -104,7 +94,7 @@ class Consumers:
         grant.late = True
 
     def is_latest_call(self, grant: Grant) -> bool:
-        """Return whether `grant` belongs to the latest call of a consumer that is still registered."""
+        """Return whether `grant` belongs to the latest pull or push connection of a still registered consumer."""
         consumer = self._known.get(grant.consumer)
         return consumer is not None and consumer.grant is grant
 
@@ -122,10 +112,7 @@ class Consumers:
         return self.active() == name if options.strategy == "single" else name in self._known
 
     def newly_waits_for(self, name: str) -> str | None:
-        """Return the active consumer, for which the standby consumer `name` is waiting.
-
-        Return None if the previous call for `name` already found the same active consumer.
-        """
+        """Return the active consumer if it has changed since the standby consumer `name` last asked, else None."""
         consumer, active = self._known.get(name), self.active()
         if consumer is None or active is None or consumer.waited_for == active:
             return None

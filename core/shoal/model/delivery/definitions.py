@@ -1,8 +1,6 @@
-"""Checks the name, definition and options of a subscription before it is proposed.
+"""Checks the name, definition and options of a subscription. `selectors.py` describes what selectors match.
 
-Definitions are normalised, so equivalent selectors are encoded to the same bytes. The store can therefore tell a
-repeated create request from a request for a different subscription with the same name. `selectors.py` describes what
-each selector selects.
+Definitions are normalised, so that the store can recognise a repeated create request by comparing bytes.
 """
 
 from __future__ import annotations
@@ -61,8 +59,7 @@ _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 def make_definition(type: Any, selector: Any, start_from: Any, limits: Limits) -> Definition:  # noqa: A002 - the public name
     """Return the normalised definition. A `start_from` of None means "beginning". Raises only InvalidRequest.
 
-    Normalisation ignores order and duplicates among keys, types, tags and the values of `$in`. It also treats 1.0 as 1,
-    a single event type as a list of that type, and "all" as "any" if there is only one tag.
+    Normalisation sorts and deduplicates keys, types, tags and the values of `$in`, and treats 1.0 as 1.
     """
     if type not in _TYPES:
         raise InvalidRequest(
@@ -117,7 +114,7 @@ def _check_option(name: Any, value: Any) -> Any:
 
 def _check_ordered(value: Any) -> bool:
     if type(value) is not bool:
-        raise InvalidRequest(f"ordered must be true or false, not {_describe(value)}", pointer="/ordered")
+        raise InvalidRequest(f"`ordered` must be true or false, not {_describe(value)}", pointer="/ordered")
     return value
 
 

@@ -1,17 +1,14 @@
-"""Delivery of one subscription: which consumer gets which event, when a lease expires, and what counts as a failure.
+"""Delivers the events of one subscription to its consumers, and handles acks, timeouts and retries. Does no I/O.
 
-The code is pure: time is an argument. `take_settlement` returns the changes to replicate as one command. The caller
-then calls `confirm` if the command was applied, or `revert` if it failed or its outcome is unknown.
+An event is *settled* once it is acknowledged, skipped or parked (dead-lettered). `take_settlement` returns a batch of
+changes to replicate. The caller then calls `confirm` if the batch was applied, and `revert` otherwise.
 
-- A consumer processes events in order, so `ack_timeout_ms` runs only for its current event and for any it skipped.
-- After a timeout, other consumers may take that event and those sent after it. Until then, the lease stays usable.
+- Consumers process events in order, so `ack_timeout_ms` starts only when a consumer reaches an event.
+- After a timeout, other consumers may take that event and those sent after it. Until they do, the lease stays usable.
 - An event fails when it is nacked, or when it is redelivered because its consumer was lost or too slow.
-- An event that still fails after `max_retries` retries is parked (dead-lettered).
-- With `ordered`, an event is delivered only after the earlier events of its stream are settled, or in one batch with
-  them. If an event fails, the leases of later events in its stream end. If it is parked, those events are parked too.
-
-An event is ready, leased, waiting for a retry, or settling. Only the methods under "transitions" and "replication"
-below change that state, and they also update the window, the ready queues and the consumers' leases.
+- An event that still fails after `max_retries` retries is parked.
+- With `ordered`, an event is delivered together with the earlier events of its stream, or after they are settled. When
+  an event is retried or parked, so are the later events of its stream.
 """
 
 from __future__ import annotations
@@ -38,15 +35,14 @@ from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.types import NackAction, SubscriptionOptions
 
 AHEAD_ITEMS: Final = 8_192
-"""How many events may be tracked in addition to `max_in_flight`: those read ahead or settled out of order."""
+"""How many events may be tracked beyond `max_in_flight`: those read ahead or acknowledged out of order."""
 
 
 class Delivery:
-    """The delivery state of a subscription on the leader. A reset of the subscription creates a new instance.
+    """The leader's record of which events of a subscription are ready, leased or waiting for a retry.
 
     - `blocked` maps each stream of an ordered subscription to its number of parked events.
-    - Events up to position `suspects_through` are *suspect*: they may have been in flight when a leader crashed, and
-      may have caused the crash. The delivery of a suspect event is recorded durably before the event is sent.
+    - Events up to position `suspects_through` are *suspect*: one of them may have crashed the previous leader.
     - `extended` maps positions to the deadlines of leases that were extended under an earlier leader.
     """
 
@@ -62,7 +58,7 @@ class Delivery:
     ) -> None:
         self.options: SubscriptionOptions = state.options
         self.scanned = state.checkpoint
-        """Every matching event up to this position is in the window, is settled, or was deleted."""
+        """The position up to which matching events have been read from the store."""
         self.consumers = consumers or Consumers()
         self.in_flight = 0
         self.replays_wanted = True
@@ -97,10 +93,9 @@ class Delivery:
         return new
 
     def change(self, options: SubscriptionOptions) -> None:
-        """Use new options. Existing leases and retry delays keep their deadlines.
+        """Use new options, keeping existing deadlines.
 
-        If `ordered` was switched on, events that were parked earlier do not block their streams until the node
-        restarts.
+        If `ordered` is switched on, events that are already parked block their streams only after a restart.
         """
         before, self.options = self.options, options
         if before.ordered != options.ordered:
@@ -122,27 +117,27 @@ class Delivery:
 
     @property
     def waits_for_settlement(self) -> bool:
-        """Whether consumers may be waiting for acks to replicate, which frees the window and reserved streams."""
+        """Whether further deliveries may have to wait until pending acks are replicated."""
         return not self.capacity() or (self._ready_queues.keeps_streams and self.waiting > 0)
 
     @property
     def is_full(self) -> bool:
-        """Whether the window is full and contains an unsettled event, which holds back the checkpoint."""
+        """Whether the window is full and contains an unacknowledged event, which holds back the checkpoint."""
         return not self.capacity() and self._window.first_unsettled() is not None
 
     @property
     def waiting(self) -> int:
-        """How many events in the window are neither leased nor settled."""
+        """How many events in the window are waiting to be delivered or redelivered."""
         return len(self._window) - self.in_flight - self._changes.settling
 
     @property
     def checkpoint(self) -> int:
-        """Every matching event up to this position is durably settled."""
+        """Every matching event up to this position is durably acknowledged, skipped or parked."""
         return self._changes.checkpoint
 
     @property
     def reached(self) -> int:
-        """The position up to which all matching events are durably settled. It may be ahead of `checkpoint`."""
+        """The position to which `checkpoint` could advance now, without any further acks."""
         first = self._window.first()
         return max(self.checkpoint, self.scanned if first is None else first - 1)
 
@@ -164,7 +159,7 @@ class Delivery:
         return {item.position for item in self._window}
 
     def is_settled(self, position: int) -> bool:
-        """Whether the event at a position is settled, or about to be."""
+        """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
         item = self._window.get(position)
         return self._changes.is_settled(position) if item is None else item.state == SETTLING
 
@@ -274,7 +269,7 @@ class Delivery:
                 continue
             if item.suspect and self.in_flight and self._needs_isolation(item):
                 self.blocked_by_suspect = not taken
-                break  # later events must not overtake the suspect event
+                break  # later events must not overtake the possible poison event
             self._take(item, grant)
             taken.append(item)
             if self._isolated is item:
@@ -282,7 +277,7 @@ class Delivery:
         return taken
 
     def is_late(self, consumer: str) -> bool:
-        """Whether a push consumer let a lease expire and has settled nothing since."""
+        """Whether a push consumer let a lease expire and has not responded since."""
         grant = self.consumers.grant(consumer)
         return grant.pushed and grant.late
 
@@ -329,7 +324,7 @@ class Delivery:
             item.sent = True
 
     def must_record(self, items: Iterable[Item]) -> bool:
-        """Whether the deliveries of these leased events must be stored durably before the events are sent."""
+        """Whether any of these events may have crashed a leader, so that the attempt must be stored before sending."""
         return any(item.suspect for item in items)
 
     def lease_of(self, item: Item) -> Lease:
@@ -344,7 +339,7 @@ class Delivery:
                 self.give_back((item,))
 
     def drop_deleted(self, items: Iterable[Item]) -> None:
-        """Settle these leased events, because they were deleted and cannot be delivered."""
+        """Mark these leased events as done, because they were deleted and cannot be delivered."""
         for item in items:
             self._settle(item)
 
@@ -378,10 +373,8 @@ class Delivery:
     def _expire_lease(self, item: Item) -> None:
         """Handle an event whose ack timeout has expired.
 
-        - If the consumer has skipped the event, only this lease ends.
-        - If the consumer is working on the event and has recently settled or extended others, the timeout restarts.
-        - Otherwise the consumer may be dead, and its leases end. The event itself stays leased if one more failure
-          would park it and the consumer may still be working on it.
+        If the consumer has moved past the event, only this lease ends. If the consumer was recently active, the timeout
+        restarts. Otherwise the grant's leases end, but an event on its last retry may stay leased.
         """
         grant = item.grant
         self.last_expired, lapsed = item, [item]
@@ -403,11 +396,7 @@ class Delivery:
         self._take_back_behind(item)
 
     def _note_activity(self, item: Item) -> None:
-        """Record that the consumer is alive and has reached `item`, which it is settling or extending.
-
-        Renew the consumer's expired leases, because it has already received those events and will process them. Events
-        that another consumer has taken meanwhile are excluded.
-        """
+        """Record that the consumer has reached `item`, and renew its expired leases if nobody took the events."""
         grant = item.grant
         if grant is NOBODY:
             return
@@ -429,10 +418,9 @@ class Delivery:
     # -- settling --------------------------------------------------------------------------------
 
     def ack(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
-        """Settle leased events, all or none.
+        """Acknowledge leased events, all or none.
 
-        Raises LeaseExpired, InvalidRequest for a lease that was never issued, and NoLeader for a lease of a later
-        leader.
+        Raises LeaseExpired, InvalidRequest if a lease was never issued, and NoLeader if a newer leader issued it.
         """
         items, early = self._leased(leases, head)
         self._now_ms = now_ms
@@ -498,7 +486,7 @@ class Delivery:
                 self._fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Settle all delivered events up to `position`. Raises InvalidRequest if delivery has not got that far."""
+        """Acknowledge all delivered events up to `position`. Raises InvalidRequest if delivery is not that far."""
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
                 f"position {position} is beyond the last delivered position ({self._highest or 'none'})",
@@ -508,20 +496,19 @@ class Delivery:
         self._settle_all(item for item in [*aside, *self._window.through(position)] if item.taken)
 
     def ack_items(self, items: Sequence[Item]) -> None:
-        """Settle delivered events, whichever consumer has them, all or none. Raises LeaseExpired."""
+        """Acknowledge delivered events, whichever consumer has them, all or none. Raises LeaseExpired."""
         if not all(item.taken and self._contains(item) for item in items):
-            raise LeaseExpired("one of the events is not currently delivered; nothing was settled")
+            raise LeaseExpired("one of the events is not currently delivered, so none was acknowledged")
         self._settle_all(items)
 
     def _contains(self, item: Item) -> bool:
-        """Return whether the item belongs to this delivery, that is, it is in the window or has been settled."""
+        """Return whether the item is still in the window, or has been acknowledged, skipped or parked."""
         return self._window.get(item.position) is item or item.state == SETTLING
 
     def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
-        """Resolve leases into the items to settle and the positions of *early* events.
+        """Return the leased items, and the positions leased by an earlier leader that this node has not read yet.
 
-        An early event was leased by an earlier leader, and this node has not read it yet. The lease of a settled event
-        is ignored without an error, because the consumer may be retrying after a lost response.
+        A lease whose event is already acknowledged is ignored, because the consumer may be retrying its request.
         """
         held: dict[int, Item] = {}
         early: set[int] = set()
@@ -648,7 +635,7 @@ class Delivery:
             self.give_back(item.later())
 
     def _settle(self, item: Item) -> None:
-        """Settle an event. Its stream stays reserved for the same consumer until the settlement is replicated."""
+        """Mark an event as done. Its stream stays reserved for the same consumer until that change is replicated."""
         state = item.state
         if state == SETTLING:
             return
@@ -671,12 +658,12 @@ class Delivery:
                 self._park(behind, f"behind the parked event at position {item.position}")
 
     def _park(self, item: Item, reason: str, *, joins: bool = False) -> None:
-        """Park one event. With `joins`, the event is added to the ongoing replay of its stream."""
+        """Park one event. With `joins`, redeliver it along with the parked events that its stream is replaying."""
         self._withdraw(item)
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # A replay continues numbering from this count. Take the maximum, so that lease tokens are never reused.
+        # A replay numbers its attempts from this count. Attempt numbers are in lease tokens, so must not repeat.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:
@@ -690,11 +677,10 @@ class Delivery:
             self._changes.attempts[item.position] = failures
 
     def _pass_unsettled(self, through: int) -> None:
-        """Let the checkpoint move past the unsettled events up to position `through`.
+        """Let the checkpoint move past the unacknowledged events up to position `through`.
 
-        While an unsettled event holds the checkpoint back, every later settled event must be tracked. To bound that
-        work, the unsettled events are stored as parked and marked for redelivery. They keep their leases and retry
-        delays. Events that were never delivered leave the window, and are read again when it has room.
+        This bounds the number of acks that are tracked beyond the checkpoint. The unacknowledged events are stored as
+        parked and marked for redelivery. They keep their leases and retry delays.
         """
         for item in list(self._window.through(through)):
             if item.state == READY and item.attempt == item.failures:
@@ -708,16 +694,15 @@ class Delivery:
                 self._record(item, item.failures, PASSED, replaying=True)
 
     def expect_skipped(self, streams: Mapping[int, str]) -> None:
-        """Note that a command to skip parked events was proposed. `streams` maps their positions to stream ids.
+        """Note a proposal to skip parked events. `streams` maps their positions to stream ids.
 
-        The events block their streams until `unparked` is called, because the command may fail, or may be applied after
-        its caller has timed out.
+        The proposal may fail, so the events keep blocking their streams until `unparked` is called.
         """
         if self.options.ordered:
             self._parked.skipping.update(streams)
 
     def unparked(self, positions: Iterable[int]) -> None:
-        """Record that parked events were skipped. One that is being replayed blocks its stream until settled."""
+        """Record that parked events were skipped. Those that are being redelivered still block their streams."""
         for position in positions:
             stream_id = self._parked.skipping.pop(position, None)
             if stream_id is not None and self._window.get(position) is None:
@@ -734,7 +719,7 @@ class Delivery:
     # -- replication -----------------------------------------------------------------------------
 
     def take_settlement(self) -> Settlement:
-        """Return all changes since the last settlement, for one command. Only one settlement may be in flight."""
+        """Return the pending changes as one batch to replicate. Only one batch may be in flight."""
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
             self._pass_unsettled(through)
@@ -742,7 +727,7 @@ class Delivery:
         return self._changes.begin(max(self.checkpoint, self.scanned if first is None else first - 1))
 
     def confirm(self) -> None:
-        """Record that the settlement in flight was decided."""
+        """Record that the batch from `take_settlement` was committed and applied."""
         settlement = self._end_settlement(decided=True)
         for position, (state, _) in settlement.before.items():
             item = self._window.get(position)
@@ -756,10 +741,9 @@ class Delivery:
             self.replays_wanted = True
 
     def revert(self, now_ms: int) -> None:
-        """Undo the settlement in flight, because its command failed or has an unknown outcome.
+        """Undo the batch from `take_settlement`, because its command failed or has an unknown outcome.
 
-        Its events keep any leases that are still valid, and otherwise become ready again. For a while, more than
-        `max_in_flight` events may be leased.
+        Its events regain their unexpired leases, even beyond `max_in_flight`. Its other events become ready again.
         """
         settlement = self._end_settlement(decided=False)
         park = {each.position: each for each in settlement.park}
@@ -769,9 +753,7 @@ class Delivery:
                 was_parked = park.pop(position, None) is not None
                 if self.options.ordered:
                     self._parked.revert(item, was_parked=was_parked)
-                item.stored |= (
-                    was_parked  # the event may be stored as parked, so settling it must also unpark it
-                )
+                item.stored |= was_parked  # the failed command may still have parked the event
                 self._restore(item, was_leased=state == LEASED, lease_valid=due_ms > now_ms)
         self._changes.requeue(settlement.attempts, park.values(), self.is_settled)
 

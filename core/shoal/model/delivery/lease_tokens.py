@@ -1,7 +1,7 @@
 """Lease tokens, each of which identifies one delivery of one event.
 
-A token consists of four hexadecimal numbers: the leader's term, `life` (which changes when the subscription is reset),
-the position and the attempt. A token is not a secret: anyone with access to the subscription may settle its events.
+A token is four hexadecimal numbers: the leader's term, `life` (which changes when the subscription is reset), the
+position and the attempt. It is not a secret: anyone with access to the subscription may acknowledge its events.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class ParkedStreams:
         self._joined.discard(item.position)
 
     def settled(self, item: Item) -> None:
-        """Remove a replayed event from the counts, because it was settled."""
+        """Remove a replayed event from the counts, because it was acknowledged or skipped."""
         self._count(item.stream_id, -1, -1)
 
     def skipped(self, stream_id: str) -> None:

@@ -1,9 +1,7 @@
-"""The queues of ready events in a delivery window, which determine the event that a consumer gets next.
+"""The queues that determine which event a consumer gets next: redeliveries first, then by position.
 
-Events wait in *lanes*. With strategy `by_stream` or with `ordered`, each stream has its own lane; otherwise there is a
-single lane. A stream's lane is either in the queue shared by all consumers, or in the private queue of the consumer
-that has leased events of that stream. A search therefore never has to skip events that are reserved for other
-consumers. Redeliveries come first, followed by the other events in order of position.
+Events wait in *lanes*: one per stream with `by_stream` or `ordered`, and otherwise a single lane. While a consumer has
+leased events of a stream, that lane is in the consumer's private queue. Other lanes are in a shared queue.
 """
 
 from __future__ import annotations
@@ -70,10 +68,7 @@ class _Lane:
 
 
 class ReadyQueues:
-    """The ready items of a window.
-
-    The caller must report each change of an item's state. It calls `first` to find the next item to lease.
-    """
+    """The ready items of a window. The caller must report each change of an item's state."""
 
     def __init__(self, options: SubscriptionOptions) -> None:
         self._ordered = options.ordered
@@ -85,10 +80,7 @@ class ReadyQueues:
 
     @classmethod
     def of(cls, options: SubscriptionOptions, window: Window, held: set[int]) -> ReadyQueues:
-        """Build the queues for an existing window.
-
-        `held` lists the positions of events whose acks are not replicated yet. Their streams stay reserved.
-        """
+        """Build the queues for an existing window. Events at the positions in `held` still reserve their streams."""
         queues = cls(options)
         for item in window:
             again, item.queued = item.queued or item.replay, False
@@ -107,20 +99,14 @@ class ReadyQueues:
         return self._by_stream
 
     def ready(self, consumer: str) -> tuple[int, int]:
-        """Return two counts: the ready items reserved for this consumer, and those available to any consumer.
-
-        In an ordered stream, all items behind the first ready one are counted too.
-        """
+        """Return two counts: the ready items reserved for this consumer, and those available to any consumer."""
         if not self._by_stream:
             lane = self._lanes.get(ANYBODY)
             return 0, 0 if lane is None else lane.ready
         return self._ready.get(consumer, 0), self._ready.get(ANYBODY, 0)
 
     def begin_call(self) -> None:
-        """Start a new batch of leases.
-
-        Several items of an ordered stream may be leased at once only if they belong to the same batch.
-        """
+        """Start a new batch of leases. An ordered stream may have events of only one batch in flight."""
         self._call += 1
 
     def first(self, consumer: str) -> Item | None:
@@ -139,11 +125,7 @@ class ReadyQueues:
             self._place(lane, None, None)  # skip the lane while earlier events of its stream are in flight
 
     def may_return(self, item: Item) -> bool:
-        """Return whether a ready item may be leased back to its previous consumer, bypassing the queue.
-
-        The item's stream must not be reserved for another consumer. In an ordered subscription, any unsettled
-        predecessor of the item must be leased under the same grant.
-        """
+        """Return whether a ready item can go back to its previous consumer without violating its stream's order."""
         if not self._by_stream:
             return True
         before = item.before
@@ -159,7 +141,7 @@ class ReadyQueues:
         self._lane(item).size += 1
 
     def remove(self, item: Item) -> None:
-        """Forget a settled item that no longer reserves its stream for a consumer."""
+        """Forget an item that is leaving the window."""
         lane = self._lane(item)
         lane.size -= 1
         if not lane.size:
@@ -201,7 +183,7 @@ class ReadyQueues:
         self._update_place(item, lane)
 
     def let_pass(self, item: Item) -> None:
-        """Allow the stream's next event to go to the same consumer, because `item` was settled locally."""
+        """Allow the stream's next event to go to the same consumer, without waiting for `item`'s ack to replicate."""
         if self._ordered:
             self._update_place(item, self._lane(item))
 
@@ -290,12 +272,12 @@ class ReadyQueues:
         return lane is not None and lane.home == home and lane.place == place
 
     def _is_next(self, item: Item) -> bool:
-        """Whether the item's direct predecessor in its stream, if any, is settled or leased in the current batch."""
+        """Whether the previous item of the stream, if any, is done or was leased in the current batch."""
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 
     def _follows(self, item: Item) -> bool:
-        """Return whether all earlier items of the stream are settled or were leased in the current batch."""
+        """Return whether all earlier items of the stream are done or were leased in the current batch."""
         before = item.before
         while before is not None and before.state == SETTLING:
             before = before.before

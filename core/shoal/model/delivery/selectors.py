@@ -1,14 +1,12 @@
-"""Compiles the definition of a subscription into a predicate over rows and a filter that indexes can serve.
+"""Compiles a checked subscription definition into a predicate over rows and a filter that indexes can serve.
 
-A row is selected if it belongs to `stream_id` (if set), passes `selection`, and passes `residual` (if set). `matches`
-tests all three in one call. Definitions must have been checked by `definitions.py`.
+The rules for payload selectors:
 
-An event's data matches a payload selector if the data has every key of the selector with an equal value. The number 1
-equals 1.0, but neither true nor "1". Numbers are compared as doubles, unless the number in the selector is more precise
-than a double. A nested object in the selector is matched by the same rules. Lists, and objects inside lists, must be
-equal as a whole. Strings are ordered by code point, and values of different types have no order.
-
-Every operator except `$exists: false` requires that its key exists.
+- The event's data must have every key of the selector, with an equal value. Nested objects match in the same way.
+- Lists, and objects inside lists, must be equal as a whole.
+- Numbers are compared as doubles, unless the selector's number is more precise. 1 equals 1.0, but not true or "1".
+- Strings are ordered by code point, and values of different types have no order.
+- Every operator except `$exists: false` requires that its key exists.
 """
 
 from __future__ import annotations
@@ -49,11 +47,11 @@ _MISSING: Final = _Missing()
 
 
 class Selector(msgspec.Struct, frozen=True):
-    """A compiled subscription definition. `matches` never raises for a stored row, whatever its payload is.
+    """A compiled subscription definition.
 
-    - `selection` is the part of the test that indexes can evaluate, and `residual` is the rest, or None.
-    - `routes` is a prefilter: a new row is tested only if it has a listed stream, stream id prefix, pattern, event type
-      or tag. The route "any" admits all rows.
+    - `matches` is the whole test: `stream_id`, `selection` and `residual`. It never raises for a malformed payload.
+    - `selection` is the part that indexes can evaluate, and `residual` is the rest, or None.
+    - `routes` is a prefilter of (kind, name) pairs, such as ("tag", "red"). A matching row has at least one of them.
     """
 
     matches: RowTest

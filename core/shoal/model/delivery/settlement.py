@@ -15,7 +15,7 @@ from shoal.model.machine.commands import Parked
 
 REASON_CHARS: Final = 1_000
 SETTLED_AHEAD: Final = 2_048
-"""The most events that may be settled beyond the checkpoint. Above this, the checkpoint skips unsettled events."""
+"""The most acks that are tracked beyond the checkpoint. Above this, the checkpoint moves past unacknowledged events."""
 
 # These reasons are stored with parked events.
 ENDED_THE_NODE: Final = "the node stopped while the event was being delivered"
@@ -23,7 +23,7 @@ PASSED: Final = "still unsettled after many later events were settled"
 
 
 class Settlement(msgspec.Struct, frozen=True):
-    """The content of a `Settle` command. `before` maps each item's position to its previous state and due time."""
+    """One batch of changes to replicate. `before` maps each position to its previous (state, deadline), for undo."""
 
     checkpoint: int
     settled: list[int]
@@ -34,10 +34,9 @@ class Settlement(msgspec.Struct, frozen=True):
 
 
 class UnreplicatedChanges:
-    """The changes that are not replicated yet, and the events that are settled beyond the checkpoint.
+    """The changes that are not replicated yet, and the events that are acknowledged beyond the checkpoint.
 
-    `early` contains the positions of events that this node has not read yet, but that consumers have already settled
-    with leases from an earlier leader.
+    `early` lists the positions that were acknowledged with an earlier leader's lease before this node read them.
     """
 
     def __init__(self, checkpoint: int, settled: Iterable[int]) -> None:
@@ -57,14 +56,11 @@ class UnreplicatedChanges:
 
     @property
     def settling(self) -> int:
-        """How many events are settled locally but not yet replicated."""
+        """How many events are acknowledged, skipped or parked on this node, but not yet durably."""
         return len(self._pending) + (len(self._in_flight.before) if self._in_flight else 0)
 
     def held(self) -> set[int]:
-        """Return the positions of leased events that are settled locally but not yet replicated.
-
-        Their streams stay reserved for their consumers until then.
-        """
+        """Return the positions of leased events whose ack, skip or parking is not replicated yet."""
         in_flight = self._in_flight.before if self._in_flight else {}
         return {
             position
@@ -74,7 +70,7 @@ class UnreplicatedChanges:
         }
 
     def settle(self, item: Item, state: int, due_ms: int) -> None:
-        """Record that the item is settled. To park the item, the caller then adds it to `park`."""
+        """Record that the item is acknowledged or skipped. To park it instead, the caller then adds it to `park`."""
         self._pending[item.position] = (state, due_ms)
         self.attempts.pop(item.position, None)
         self.park.pop(item.position, None)
@@ -82,19 +78,19 @@ class UnreplicatedChanges:
             self._unpark.add(item.position)
 
     def is_settled(self, position: int) -> bool:
-        """Return whether an event outside the window is settled, even if not yet durably."""
+        """Return whether an event outside the window is acknowledged, skipped or parked, even if not yet durably."""
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:
-        """If too many events are settled beyond the checkpoint, return a position to advance it to, else None."""
+        """If too many acks are tracked beyond the checkpoint, return a position to advance it to, else None."""
         return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
 
     # -- one settlement at a time ----------------------------------------------------------------
 
     def begin(self, checkpoint: int) -> Settlement:
-        """Start a settlement of all pending changes. The previous settlement must have ended."""
+        """Return all pending changes as the batch in flight. The previous batch must have ended."""
         if self._in_flight is not None:
-            raise RuntimeError("the previous settlement is not decided yet")
+            raise RuntimeError("the previous settlement is still in flight")
         self._in_flight = Settlement(
             checkpoint,
             sorted(at for at in {*self._pending, *self.early} if at > checkpoint),
@@ -107,7 +103,7 @@ class UnreplicatedChanges:
         return self._in_flight
 
     def end(self, *, decided: bool) -> Settlement:
-        """End and return the settlement in flight. Advance the checkpoint if the command was applied (`decided`)."""
+        """End and return the batch in flight. Advance the checkpoint if the batch was applied (`decided`)."""
         settlement, self._in_flight = self._in_flight, None
         if settlement is None:
             raise RuntimeError("no settlement is in flight")
@@ -119,7 +115,7 @@ class UnreplicatedChanges:
     def requeue(
         self, attempts: Iterable[tuple[int, int]], park: Iterable[Parked], is_settled: Callable[[int], bool]
     ) -> None:
-        """Queue the changes of a failed settlement again, except for events that were settled or changed since."""
+        """Queue the changes of a failed batch again, unless they have been superseded."""
         for position, failures in attempts:
             if not is_settled(position):
                 self.attempts.setdefault(position, failures)
@@ -146,6 +142,6 @@ def expired(leases: Iterable[Lease]) -> LeaseExpired:
     """Return the LeaseExpired error for these leases."""
     tokens = [lease.token for lease in leases]
     return LeaseExpired(
-        f"{len(tokens)} of the leases are no longer valid, so nothing was settled. The events will be delivered again",
+        f"{len(tokens)} of the leases are no longer valid, so nothing was changed. The events will be delivered again",
         leases=tokens,
     )

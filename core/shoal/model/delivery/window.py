@@ -1,8 +1,4 @@
-"""The window of a subscription: the events that have been read but are not yet durably settled.
-
-The window knows nothing about consumers or commands. The order of delivery is in shoal.model.delivery.ready_queues, and
-the rules are in shoal.model.delivery.delivery.
-"""
+"""The window of a subscription: the events that were read but are not yet durably acknowledged, skipped or parked."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ WAITING: Final = 1
 LEASED: Final = 2
 """The event is leased. Its ack timeout starts when the consumer reaches the event, and ends at `due_ms`."""
 SETTLING: Final = 3
-"""The event was settled or parked on this node, but that change is not replicated yet."""
+"""The event was acknowledged, skipped or parked on this node, but that change is not replicated yet."""
 
 SPARE_DUES: Final = 256
 """The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DUES` entries."""
@@ -30,10 +26,9 @@ class Grant:
     """The events sent to a consumer in one pull request or on one push connection (`pushed`).
 
     - `number` is higher for later grants.
-    - `current` is the event that the consumer is presumably working on, since it processes events in order.
-    - `ahead` lists the events sent after `current`. Some of them may no longer be leased.
-    - `late` means that the lease of `current` has expired and the consumer has settled nothing since.
-    - `lapsed` lists the events that other consumers may then take. If this consumer resumes, it gets back the rest.
+    - `current` is the event that the consumer is presumably working on, and `ahead` lists those sent after it.
+    - `late` means that the lease of `current` has expired and the consumer has not responded since.
+    - `lapsed` lists the events whose leases ended at that timeout. Other consumers may take them.
     """
 
     __slots__ = ("ahead", "consumer", "current", "lapsed", "last_seen_ms", "late", "number", "pushed")
@@ -211,7 +206,7 @@ class Window:
             self._last[item.stream_id] = item
 
     def remove(self, item: Item) -> None:
-        """Remove an item that is durably settled."""
+        """Remove an item that is durably acknowledged, skipped or parked."""
         del self._items[item.position]
         before, after = item.before, item.after
         if before is not None:
@@ -225,7 +220,7 @@ class Window:
         item.before = item.after = None
 
     def first_unsettled(self) -> int | None:
-        """The position of the first unsettled item, ignoring parked events that are being replayed."""
+        """The position of the first item that still needs an ack, ignoring parked events that are being replayed."""
         return next((item.position for item in self._all_but_replays() if item.state != SETTLING), None)
 
     def first(self) -> int | None:

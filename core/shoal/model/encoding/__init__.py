@@ -1,4 +1,1 @@
-"""Strict encoding and decoding of payloads, and checks of names.
-
-Every node must read an accepted payload as the same value.
-"""
+"""Strict codecs for payloads, so that every node reads them as the same values, and checks of names."""

@@ -1,13 +1,10 @@
 """A strict CBOR reader, which accepts only byte strings and the values that JSON can represent.
 
-cbor2 is not used, because it cannot limit the number of maps and arrays while it decodes: a few megabytes of empty
-arrays would exhaust the memory of a board before they could be counted. cbor2 also interprets every tag that it knows,
-such as dates and shared references, unless each tag is overridden.
+It refuses infinities, NaN, non-text or repeated keys, indefinite lengths, trailing bytes, and all tags except those of
+large integers and decimals. Integers and lengths need not be in their shortest form.
 
-The only accepted tags are those of large integers and decimals, and the only accepted simple values are true, false and
-null. The reader refuses infinities, NaN, non-text keys, repeated keys, indefinite lengths and trailing bytes. Integers
-and lengths need not be in their shortest form. A declared length is compared with the remaining bytes before memory is
-allocated for it.
+cbor2 is not used, because it cannot limit the number of maps and arrays: a few megabytes of empty arrays would exhaust
+a board's memory. It also interprets tags such as dates and shared references by default.
 """
 
 from __future__ import annotations
@@ -21,7 +18,7 @@ from shoal.errors import InvalidRequest
 from shoal.types import Limits
 
 MAX_CONTAINERS: Final = 1_000_000
-"""The most maps and arrays per document. Decoding expands an empty one 25-fold from JSON and 64-fold from CBOR."""
+"""The most maps and arrays per document. In memory, an empty one takes 25 times its JSON size, or 64 times its CBOR."""
 
 MAX_DIGITS: Final = 4300
 """The maximum length of an integer in characters, including its sign. The JSON reader has the same limit."""

@@ -1,9 +1,7 @@
-"""Digests of event content. Equal content has the same digest, whatever notation it was sent in.
+"""Digests of event content. A value has the same digest in JSON and CBOR; other payloads are hashed as bytes.
 
-The canonical form is msgpack with sorted keys. As in JCS (RFC 8785), a float without a fraction becomes an integer. An
-integer beyond 64 bits becomes a msgpack extension. In an `exact` digest, a number that a double cannot represent also
-becomes an extension. JSON and CBOR are decoded first, so a value has the same digest in both. Other payloads are
-compared by their bytes and their media type.
+The canonical form is msgpack with sorted keys. As in JCS (RFC 8785), a float without a fraction becomes an integer.
+Numbers that msgpack cannot represent become msgpack extensions.
 """
 
 from __future__ import annotations

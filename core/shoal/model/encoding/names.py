@@ -1,7 +1,4 @@
-"""Checks of names: stream ids, event types, tags and event ids.
-
-Each check raises InvalidRequest with a pointer to the field. Lengths are counted in UTF-8 bytes.
-"""
+"""Checks of stream ids, event types, tags and event ids. Each raises InvalidRequest, and counts UTF-8 bytes."""
 
 from __future__ import annotations
 

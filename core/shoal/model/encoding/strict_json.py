@@ -1,8 +1,6 @@
 """Strict JSON validation, which accepts only documents that every JSON parser decodes to the same value.
 
-msgspec's decoder is strict already (RFC 8259 to the letter, UTF-8, finite numbers, complete surrogate pairs). This
-module adds limits on depth and size, and refuses repeated keys. Depth is measured level by level on the decoded value,
-without recursion.
+msgspec's decoder already enforces RFC 8259. This module adds limits on depth and size, and refuses repeated keys.
 """
 
 from __future__ import annotations
@@ -22,11 +20,10 @@ _decode = msgspec.json.Decoder().decode
 
 
 def check_json(raw: bytes, limits: Limits, pointer: str = "") -> Any:
-    """Decode one complete JSON document strictly, in time linear in its size.
+    """Decode one complete JSON document strictly, in linear time. Raises only InvalidRequest.
 
-    Refuses invalid UTF-8, nesting deeper than `limits.depth`, non-finite or overlong numbers, repeated keys in an
-    object, and escaped lone surrogates. Also refuses more than a million opening brackets, because empty containers
-    take 25 times their size in memory. Raises only InvalidRequest.
+    Refuses invalid UTF-8, lone surrogates, non-finite or overlong numbers, repeated keys, nesting deeper than
+    `limits.depth`, and more than `MAX_CONTAINERS` opening brackets.
     """
     if raw.count(b"{") + raw.count(b"[") > MAX_CONTAINERS:
         raise _refusal(f"more than {MAX_CONTAINERS:,} objects and arrays", pointer)
@@ -73,11 +70,7 @@ def _count_keys(value: Any, depth: int) -> int:
 
 
 def _most_keys(raw: bytes) -> int:
-    """Return an upper bound for the number of object members in the text of a valid document.
-
-    It counts the colons that follow a quote or white space, as the colon after a key always does. Colons inside strings
-    can only increase the count. If the decoded value has this many keys, no key was repeated.
-    """
+    """Return an upper bound for the number of keys in `raw`, by counting the colons after a quote or white space."""
     most = raw.count(b'":')
     if most == raw.count(b":"):
         return most

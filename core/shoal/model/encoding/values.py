@@ -76,11 +76,7 @@ def plain_number(written: Decimal) -> float | Decimal:
 
 
 def encode_flat(values: list[Any]) -> list[bytes] | None:
-    """Encode each of several flat dicts as JSON. Return None if any value is not a flat dict.
-
-    A flat dict contains only strings, numbers, booleans and nulls, as the data of most events does. Checking the dicts
-    together takes a third of the time of calling `encode_value` for each.
-    """
+    """Encode dicts of scalars as JSON, three times as fast as `encode_value`. Return None for any other input."""
     if not (
         _DICT.issuperset(map(type, values))
         and _FLAT.issuperset(map(type, flatten(map(_members, values))))

@@ -1,4 +1,1 @@
-"""The replicated state machine: the commands in the log, and the deterministic decision about each.
-
-Every member reaches the same state from the same log.
-"""
+"""The replicated state machine: the commands in the log, and the deterministic effect of each."""

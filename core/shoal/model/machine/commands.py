@@ -1,12 +1,9 @@
 """The commands that journal entries carry to the state machine, and their codec.
 
-A proposal is one journal entry. It contains the leader's clock and the commands collected in one turn of the event
-loop. The first byte of the payload is the codec's version. The rest is msgpack, in which each command is an array that
-starts with the command's tag number.
+An entry is one byte with the codec's version, followed by a `Proposal` in msgpack. Each command is a tagged array.
 
-New fields are added at the end and have a default, so that older entries can be decoded. A new command gets a new tag.
-Every new field or command belongs to a feature level (shoal.model.machine.feature_levels). An entry with a field that
-this release does not know is refused, because ignoring the field would change the meaning of the entry.
+Add new fields at the end and with a default, so that older entries can be decoded. Every new field or command needs a
+feature level (shoal.model.machine.feature_levels), because older releases refuse entries that they do not understand.
 """
 
 from __future__ import annotations
@@ -34,11 +31,10 @@ class _Logged(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class ProposedEvent(_Logged, frozen=True):
-    """An event with checked and encoded payloads. It has every stored field except version, position and time.
+    """An event with checked and encoded payloads, but no version, position or store time yet.
 
-    `event_id` is 16 bytes if the id is a UUID in canonical form, and a string otherwise. `own_id` is true if the caller
-    supplied the id, in which case the stream must be checked for a duplicate. A content type of None means
-    application/json.
+    `event_id` is 16 bytes for a canonical UUID, and a string otherwise. `own_id` is true if the caller supplied the id,
+    which may then be a duplicate. A content type of None means application/json.
     """
 
     occurred_us: ClassVar[int | None] = None
@@ -84,8 +80,7 @@ class Append(_Logged, frozen=True, tag=1):
 class AppendExtended(Append, frozen=True, tag=14):
     """An append with sender-supplied timestamps or reused ids of deleted events. Requires feature level 2.
 
-    `reuse_ids` has one element per write. To reuse the ids of a deleted stream, the element must be the last deleted
-    version. None forbids reuse.
+    `reuse_ids` has one element per write: the stream's last deleted version to allow reuse, or None to forbid it.
     """
 
     writes: list[TimedWrite]  # type: ignore[assignment]
@@ -199,8 +194,7 @@ class CreateSubscription(_Logged, frozen=True, tag=7):
 class ChangeSubscription(_Logged, frozen=True, tag=8):
     """Replace the options of a subscription that are named in `given`, and keep the others.
 
-    `created_us`, here and in the commands below, identifies the subscription by its creation time. If it is None, the
-    name alone identifies the subscription.
+    If `created_us` is set, here and in the commands below, the subscription must have that creation time.
     """
 
     store: str
@@ -230,12 +224,12 @@ class Parked(_Logged, frozen=True):
 
 
 class Settle(_Logged, frozen=True, tag=10):
-    """Record what the consumers of a subscription have settled in one turn of the event loop.
+    """Record a batch of acknowledged, skipped and parked events of a subscription.
 
-    - `checkpoint` is the new checkpoint, and `settled` lists the settled positions beyond it.
+    - `checkpoint` is the new checkpoint, and `settled` lists the finished positions beyond it.
     - `park` lists the events to park, and `unpark` the positions to remove from the parked events.
     - `attempts` lists (position, failure count) pairs.
-    - `life` must equal the subscription's `life`, which changes at each reset. Otherwise the command does not apply.
+    - `life` changes at each reset of the subscription. A command with an outdated value is refused.
     """
 
     store: str
@@ -283,10 +277,7 @@ CatalogCommand = CreateStore | DropStore | ChangeTokens
 
 
 class ExtendLeases(_Logged, frozen=True, tag=15):
-    """Replicate the positions of events whose leases were extended, so that the next leader honours them.
-
-    Requires feature level 2.
-    """
+    """Record the positions whose leases were extended, so that the next leader honours them. Needs feature level 2."""
 
     store: str
     name: str
@@ -297,8 +288,7 @@ class ExtendLeases(_Logged, frozen=True, tag=15):
 class CutStream(_Logged, frozen=True, tag=16):
     """Remove the events of a stream before `before_version` (exclusive). Requires feature level 2.
 
-    `removed` summarises the removed events, so that append conditions can still be checked against them. The proposer
-    computes this summary.
+    `removed` summarises the removed events, so that append conditions can still be checked against them.
     """
 
     store: str
@@ -364,10 +354,7 @@ Command = (
 
 
 class Origin(_Logged, frozen=True):
-    """Identifies a forwarded command by the forwarding node and the sequence `number` assigned by that node.
-
-    `place` is the command's index in the log entry.
-    """
+    """Says that the command at index `place` of an entry was forwarded by `node_id`, with sequence `number`."""
 
     place: int
     node_id: str

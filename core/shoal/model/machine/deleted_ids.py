@@ -1,8 +1,7 @@
 """How long the ids of removed events are retained, so that a late retry does not store the events again.
 
-All nodes must expire an id at the same log entry. The limits are therefore based on the event time and on a running
-count of ids, which are the same on every node. Neither value ever decreases, so an expired id can be removed from the
-database.
+All nodes must expire an id at the same log entry. Expiry therefore depends only on replicated values that never
+decrease: the store's event time and a running count of removed ids.
 """
 
 from __future__ import annotations
@@ -17,16 +16,12 @@ KNOWN_IDS: Final = 500_000
 
 
 class Deletion(msgspec.Struct, frozen=True, gc=False):
-    """A stream's latest soft delete or latest cut (a removal of its oldest events).
+    """A stream's latest soft delete or cut (a removal of its oldest events), which determines when their ids expire.
 
-    Ids of removed events are retained for a while to detect retries. A store-wide counter grows with each retained id.
-    An id is counted again if it is still retained when its stream is deleted again.
-
-    - `total` is the counter just after this deletion.
-    - `known_from` is the first version whose id was retained at that time.
+    - `total` is the store's running count of removed ids just after this deletion.
+    - `known_from` is the first version whose id was still retained at that time.
     - `life_from` (cuts only) is the first version after the stream's latest delete.
-    - `uncounted` (cuts only) is the counter before the stream's first retained id was added. The stream's ids are
-      assumed to be spread evenly between `uncounted` and `total`.
+    - `uncounted` (cuts only) is the running count before the stream's first retained id was counted.
     """
 
     epoch_us: int
@@ -58,10 +53,9 @@ def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
 def cut(
     last: Deletion | None, visible_from: int, life_from: int, end: int, epoch_us: int, total: int
 ) -> Deletion:
-    """Return the `Deletion` for removing the versions in `range(visible_from, end)`.
+    """Return the `Deletion` for removing the versions in `range(visible_from, end)`. `last` is the previous one.
 
-    `last` is the stream's previous `Deletion`. Ids that it already retains are not counted again towards `KNOWN_IDS`.
-    Otherwise a stream that is trimmed every hour would make the ids of all other streams expire.
+    Each id counts only once towards `KNOWN_IDS`, or a frequently trimmed stream would evict the ids of all others.
     """
     known_from = 0 if last is None else last.first_known(visible_from, epoch_us, total)
     if last is None or known_from == visible_from:

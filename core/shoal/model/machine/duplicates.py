@@ -86,8 +86,8 @@ def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
 def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence[int]) -> AppendedMany | None:
     """Return the append's result if every event is already stored, otherwise None.
 
-    `versions` lists each stream's current version, but the result reports the versions of the stored events. A caller
-    that uses the result as its next expected version thus gets a conflict if others have appended since.
+    The result has the versions of those events, not the streams' current `versions`. If another writer has appended
+    since, the caller's next expected version is then stale, and the caller gets a conflict.
     """
     if not all(map(all, stored)):
         return None

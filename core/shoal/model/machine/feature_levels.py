@@ -1,9 +1,8 @@
 """Feature levels: which rules, commands, fields and file formats are in force.
 
-The level is part of the replicated configuration. Each log entry is applied by the rules of the level that was in force
-at its index, even if a member applies the entry much later. A new data directory starts at the latest level. Data
-written by an earlier release keeps its level until an operator confirms the next level. Until then, the earlier release
-can still open the data.
+The level is replicated, and each log entry is applied by the rules of the level at its index. A new data directory
+starts at the latest level. Older data keeps its level, and stays readable by older releases, until an operator raises
+it.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Each alarm is saved separately, and the waiting periods of disk, lag and away alarms survive restarts.",
     ),
 }
-"""The changes that each level brings, as shown to the operator who confirms the level."""
+"""The changes that each level brings, as shown to the operator before the level is raised."""
 
 
 SELECTORS_EXACT: Final = 2
@@ -87,9 +86,9 @@ SEPARATE_ALARMS: Final = 3
 
 
 class LevelStatus(msgspec.Struct, frozen=True):
-    """The feature level in force, the latest level that this release supports, and the changes between them.
+    """The feature level in force (`confirmed`), the latest level of this release, and the changes between them.
 
-    `waits_for` lists the reasons why the latest level cannot be confirmed yet, such as members with an older release.
+    `waits_for` lists the reasons why the level cannot be raised yet, such as members with an older release.
     """
 
     confirmed: int

@@ -14,8 +14,7 @@ from shoal.types import NO_STREAM
 class Head(msgspec.Struct, frozen=True, gc=False):
     """The replicated state of a stream: its last version, its first readable version, and its tombstone flag.
 
-    `deletion` describes the latest removal of events, and determines when their ids expire. It is None if nothing was
-    removed, or if the removal was at feature level 1, where ids never expire.
+    `deletion` determines when the ids of removed events expire. If it is None, they never do.
     """
 
     version: int

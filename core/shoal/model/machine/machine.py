@@ -1,8 +1,7 @@
-"""The deterministic state machine of a store. It *decides* each command: it refuses it, or computes its effect.
+"""The deterministic state machine of a store. `decide` refuses a command or computes its effect.
 
-Nothing here reads a clock, a file or a random number, so the same entries in the same order give the same decisions on
-every member and after every restart. A decision reads the stored state through a `View`. The caller fetches that data
-while the entry is being made durable.
+Nothing here reads a clock, a file or a random number. Stored state is read through a `View`, whose data the caller
+fetches in advance.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ from shoal.types import (
 
 
 class View(Protocol):
-    """The stored state that a decision can read, as of the previous command."""
+    """The stored state that a command can read, as of the previous command."""
 
     def head(self, stream_id: str) -> Head | None:
         """Return the head of the stream, or None if the stream never existed."""
@@ -88,11 +87,7 @@ class View(Protocol):
 
 
 class StoreState(msgspec.Struct):
-    """The replicated state of a store: its last position, last event time, and running count of deleted ids.
-
-    The state also includes the corrections of event times and the retention policies. Neither affects decisions about
-    events.
-    """
+    """A store's replicated state: last position and time, count of deleted ids, time corrections and policies."""
 
     position: int = 0
     epoch_us: int = 0
@@ -219,10 +214,7 @@ def decide(
     *,
     level: int = LATEST_LEVEL,
 ) -> Decision:
-    """Compute the effect of one command, and update `state`. Raises ShoalError if the command is refused.
-
-    `level` is the feature level that was in force at the command's log entry. A replay uses the same level.
-    """
+    """Compute a command's effect at feature level `level`, and update `state`. Raises ShoalError to refuse it."""
     if isinstance(command, AppendAndSave):
         return _append_and_save(state, view, command, clock_us, reading_us)
     if isinstance(command, Append):
@@ -398,9 +390,8 @@ def _free_deleted_ids(
     """Remove the reusable ids of deleted events from `stored`, and return those ids.
 
     - An id is reusable if it has expired, or if the command's `reuse_ids` names the stream's latest deletion.
-    - Any other id of a deleted event raises EventDeleted. Reporting a duplicate would be wrong, because the event
-      cannot be read. Storing the event again would let a late retry undo the delete.
-    - Ids of events trimmed from the beginning of a stream stay in `stored`, and so count as ordinary duplicates.
+    - Any other id from a deleted stream raises EventDeleted, so that a late retry cannot undo the delete.
+    - Ids of events trimmed from the beginning of a stream stay in `stored`, and count as ordinary duplicates.
     """
     reuse_ids = (isinstance(command, AppendExtended) and command.reuse_ids) or [None] * len(command.writes)
     freed: list[tuple[str, bytes | str]] = []
@@ -483,11 +474,9 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 
 
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
-    """Check a snapshot, and return the change that stores it.
+    """Return the change that stores a snapshot. Its stream and version may not exist yet, but must not be deleted.
 
-    The snapshot may refer to a stream or version that does not exist yet, but not to a deleted one. It gets the store's
-    current time, and all later events get a greater time. A reader can thus tell whether an event preceded the
-    snapshot.
+    All later events get a greater timestamp than the snapshot, so a reader can tell which came first.
     """
     head = view.head(command.stream_id)
     if head is not None and head.tombstoned:

@@ -1,9 +1,6 @@
-"""Checks the events that callers append, and encodes them for a proposal.
+"""Checks and encodes the events that callers append, so that every reader can decode them.
 
-Every reader can decode a payload that passes these checks. JSON is checked strictly (`check_json`), CBOR is limited to
-the subset that `decode_cbor` reads, and everything else is stored as bytes with a media type. Each refusal is an
-InvalidRequest with a JSON pointer (RFC 6901). `__all__` also re-exports functions of other modules, which other
-packages import from here.
+Each refusal is an InvalidRequest with a JSON pointer (RFC 6901).
 """
 
 from __future__ import annotations
@@ -141,10 +138,7 @@ def _from_fields(event: Any) -> NewEvent:
 def _prepare_alike(
     events: Sequence[NewEventLike], limits: Limits, ids: EventIds
 ) -> list[ProposedEvent] | None:
-    """Encode a batch of events that have only a type and flat dict data. Return None for any other batch.
-
-    Such batches are the usual case, and encoding them at once is much faster than encoding each event.
-    """
+    """A fast path for the usual batch, whose events have only a type and flat dict data. Return None for others."""
     for event in events:
         if (
             type(event) is not NewEvent

@@ -1,7 +1,6 @@
 """A summary of events removed from the beginning of their streams, used to check append conditions.
 
-Only the last removed position is kept for each event type and each tag. The check is therefore conservative: a
-condition fails whenever it might have matched a removed event, even if no removed event actually matched.
+Only the last removed position is kept per event type and tag, so a condition can fail without an actual match.
 """
 
 from __future__ import annotations

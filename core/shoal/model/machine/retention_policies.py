@@ -39,10 +39,7 @@ def _check_limit(name: str, limit: Any) -> None:
 
 
 def overrules(policy: RetentionPolicy, other: RetentionPolicy) -> bool:
-    """Return whether `policy` could remove events that `other` would keep, in any possible stream.
-
-    Limits of different kinds cannot be compared, since the last ten events may span a second or a year.
-    """
+    """Return whether `policy` could remove events that `other` would keep, in any possible stream."""
     limits = ((getattr(policy, name), getattr(other, name)) for name in _LIMITS)
     stricter = any(own is not None and (others is None or own < others) for own, others in limits)
     return stricter and policy.name != other.name and _share_streams(policy.pattern, other.pattern)
@@ -64,10 +61,9 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
 
 
 def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
-    """Return the first version that retention must keep, given the stream's `latest` snapshot.
+    """Return the first version that retention must keep in a stream with the versions `first` to `last`.
 
-    The stream contains the versions `first` to `last`. Without a snapshot, the result is `end`. A recent snapshot can
-    lower the result, because the events after the snapshot are needed to aggregate the stream.
+    The result is `end`, or lower if that would remove events needed to aggregate from the recent snapshot `latest`.
     """
     if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
         return end

@@ -1,8 +1,6 @@
-"""The access tokens that all nodes of a cluster share, as replicated state.
+"""The access tokens that all nodes of a cluster share, and the rules for merging them with a node's token file.
 
-Every node also writes the tokens to its own `tokens.json` and authenticates callers from that file alone, so access
-does not depend on a leader. This module defines the shared state, and the rules for merging that state with a node's
-file.
+Each node authenticates callers from its own `tokens.json` alone, so access does not depend on a leader.
 """
 
 from __future__ import annotations
@@ -27,10 +25,9 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 class SharedTokens(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """The shared tokens as of log entry `index`. `index` is 0 if the tokens have never changed.
+    """The shared tokens as of log entry `index`, which is 0 if the tokens have never changed.
 
-    `revoked` lists the ids of tokens that must never be valid again, oldest first. The list is needed because a node
-    that was offline may still have those tokens.
+    `revoked` lists revoked ids, oldest first, so that a node that was offline cannot bring those tokens back.
     """
 
     index: int = 0
@@ -71,11 +68,10 @@ def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
 def merge(
     held: Sequence[Token] | None, before: TokenRecord, shared: SharedTokens, waits_for: tuple[str, ...] = ()
 ) -> Shared:
-    """Merge the token file of a node with the shared state.
+    """Merge a node's token file (`held`, or None if it is missing) with the shared state.
 
-    `held` is the file's current content, or None if there is no file. `before` is the record of the previous merge. A
-    token removed from the file since that merge counts as revoked. If the whole file is missing, only the tokens with
-    unreplicated changes count as revoked.
+    A token that was removed from the file since the previous merge (`before`) is revoked. A missing file revokes only
+    the tokens with unreplicated changes.
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)

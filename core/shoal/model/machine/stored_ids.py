@@ -32,10 +32,8 @@ _encode_content = msgspec.msgpack.Encoder().encode
 class StoredId(msgspec.Struct, frozen=True, gc=False):
     """The version and position of the stored event with a given id, and digests of that event's content.
 
-    - `rounded` is computed with numbers rounded to doubles, and `exact` with all digits.
-    - `stored` covers the bytes as stored. It is the only digest kept for an event that retention has removed.
-
-    If the event's stream was deleted before that removal, only `version` is set.
+    `rounded` hashes numbers as doubles, `exact` hashes all their digits, and `stored` hashes the raw bytes. A removed
+    event keeps only the `stored` digest, or none if its stream was deleted.
     """
 
     version: int
@@ -85,10 +83,7 @@ def stored_id_of(row: Sequence[Any]) -> StoredId:
 
 
 def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
-    """Adapt the record of a removed event, which has no `exact` digest, for comparison with `event`.
-
-    The result has the `exact` digest of `event` if the two events have the same bytes, and an empty digest otherwise.
-    """
+    """Return `removed` with the `exact` digest of `event` if both have the same bytes, so that they compare equal."""
     tags = encode_tags(event.tags) if event.tags else None
     payload = (event.data, event.content_type, event.metadata, event.metadata_type)
     content = (event.event_type, *payload, tags, event.occurred_us)

@@ -1,8 +1,4 @@
-"""Subscriptions as replicated state, and the decisions of commands that change them. See docs/design/delivery.md.
-
-Each creation and each reset begins a new *generation* of the subscription. The generation number is in the field
-`life`, named after the database column. A lease of an earlier generation cannot settle any event.
-"""
+"""Subscriptions as replicated state, and the effects of the commands that change them. See docs/design/delivery.md."""
 
 from __future__ import annotations
 
@@ -28,17 +24,17 @@ from shoal.model.reads.query import check_reached
 from shoal.types import Beginning, Subscription, SubscriptionOptions
 
 HOLD_MS: Final = 30 * 86_400_000
-"""The default time for which a subscription protects its unsettled events from removal."""
+"""The default time for which a subscription protects its unacknowledged events from removal."""
 
 
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The replicated state of a subscription, without its parked events.
 
-    - `checkpoint`: all matching events up to this position are settled.
+    - `checkpoint`: all matching events up to this position are *settled* (acknowledged, skipped or parked).
     - `settled` lists the settled positions beyond the checkpoint, in ascending order.
     - `life` changes at each reset, which invalidates earlier leases.
     - `attempts` lists (position, failure count) pairs for unsettled events.
-    - `advanced_us` is the store's event time when the subscription last settled an event.
+    - `advanced_us` is the store's event time when the subscription last made progress.
     """
 
     name: str
@@ -72,8 +68,7 @@ class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):
     - The events in `park` are parked, replacing any records at the same positions.
     - The positions in `unpark` are removed, and the positions in `replay` are marked for redelivery.
 
-    `extended` lists the positions whose leases were extended. It is not part of the state, but the next leader needs
-    it.
+    `extended` tells the next leader which positions have extended leases.
     """
 
     state: SubscriptionState
@@ -121,7 +116,7 @@ class SubscriptionView(Protocol):
 def decide_subscription(
     state: Clocked, view: SubscriptionView, command: SubscriptionCommand, clock_us: int
 ) -> Outcome:
-    """Decide one command. Raises AlreadyExists, NotFound, InvalidRequest."""
+    """Compute the effect of one command. Raises AlreadyExists, NotFound, InvalidRequest."""
     if isinstance(command, Settle | ReplayParked | ExtendLeases):
         return _decide_in_generation(state, _known(view, command.name, command.life), command)
     match command:
@@ -207,7 +202,7 @@ def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
     ]
     if differs:
         raise AlreadyExists(
-            f"subscription {known.name!r} exists with another {', '.join(differs)}; {_remedy(differs)}",
+            f"subscription {known.name!r} exists with a different {', '.join(differs)}; {_remedy(differs)}",
             subscription=known.name,
             differs=differs,
         )
@@ -265,15 +260,14 @@ def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcom
 
 
 def holds(state: SubscriptionState, epoch_us: int) -> bool:
-    """Return whether, at time `epoch_us`, the subscription protects all its unsettled events from removal.
+    """Return whether, at time `epoch_us`, the subscription protects all its unacknowledged events from removal.
 
-    A subscription that has settled nothing for longer than its `retention_hold_max_ms` protects only the events that
-    are younger than that limit.
+    After `retention_hold_max_ms` without progress, it protects only the events younger than that limit.
     """
     return epoch_us - state.advanced_us <= hold_ms(state) * 1_000
 
 
 def hold_ms(state: SubscriptionState) -> int:
-    """Return how long the subscription protects its unsettled events from removal."""
+    """Return how long the subscription protects its unacknowledged events from removal."""
     given = state.options.retention_hold_max_ms
     return HOLD_MS if given is None else given

@@ -1,9 +1,7 @@
-"""Folds the data of events into a state.
+"""Folds the data of events into a state, which is a plain dict.
 
-A field of an event may be tagged as `Sum` or `Overwrite`. A `Sum` is added to the value in the state. An `Overwrite` or
-an untagged value replaces the value in the state. Folding keeps the tags, so that more events can be folded into the
-result; `finalize` removes them. States and data are plain dicts. A tag may be an object such as `Sum(1)` or have its
-JSON form `{"$sum": 1}`.
+A field tagged as `Sum(1)` or `{"$sum": 1}` is added to the value in the state. An `Overwrite` or an untagged field
+replaces that value. Folding keeps the tags, so that it can be continued later; `finalize` removes them.
 """
 
 from __future__ import annotations

@@ -55,9 +55,7 @@ def compile_filter(selection: EventFilter) -> Matches:
 def compile_query(query: Query) -> Matches:
     """Return a predicate that is true if any item of `query` matches.
 
-    The predicate runs on the event loop for every event in memory, so it must be fast. Each item is therefore indexed
-    by one of its tags, the one that the fewest items share, and is tested only against events with that tag. An item
-    without tags is indexed by its types.
+    For speed, the items are indexed by tag, so that an event is tested only against items that share a tag with it.
     """
     items = query.items
     if len(items) == 1 or any(not item.types and not item.tags for item in items):
@@ -98,11 +96,7 @@ def _of_types(item: QueryItem, types: tuple[str, ...]) -> QueryItem | None:
 
 
 def check_query(query: Any, limits: Limits, pointer: str = "query") -> Query:
-    """Check a query. Return it with tuples in place of lists, and without repeated items.
-
-    Raises InvalidRequest if the value is not a Query, if the number of items is out of range, or if a type or tag is
-    invalid.
-    """
+    """Return the query with tuples in place of lists, and without repeated items. Raises InvalidRequest."""
     if not isinstance(query, Query):
         raise InvalidRequest(f"{pointer} must be a Query, not {type(query).__name__}", pointer=pointer)
     items = _sequence(query.items, f"{pointer}/items")
@@ -129,10 +123,7 @@ def check_condition(condition: Any, limits: Limits, pointer: str = "/condition")
 
 
 def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilter:
-    """Check a filter. Returns it with tuples in place of lists, and with times in microseconds.
-
-    Raises InvalidRequest if any part is not valid.
-    """
+    """Return the filter with tuples in place of lists, and with times in microseconds. Raises InvalidRequest."""
     if not isinstance(selection, EventFilter):
         raise InvalidRequest(
             f"selection must be an EventFilter, not {type(selection).__name__}",
@@ -142,7 +133,7 @@ def check_filter(selection: Any, limits: Limits, pointer: str = "") -> EventFilt
     if selection.tags_match not in ("any", "all"):
         raise InvalidRequest("tags_match must be 'any' or 'all'", pointer=f"{pointer}/tags_match")
     if type(selection.system) is not bool:
-        raise InvalidRequest("system must be true or false", pointer=f"{pointer}/system")
+        raise InvalidRequest("`system` must be true or false", pointer=f"{pointer}/system")
     if selection.stream_pattern is not None:
         check_text(selection.stream_pattern, limits.stream_id_bytes, f"{pointer}/stream_pattern")
     query = selection.query
@@ -161,10 +152,7 @@ def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilte
 
 
 def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int | None, int | None]:
-    """Parse the paging arguments of `read_by_event_types` into (after, count). Raises InvalidRequest.
-
-    `count` is a number, or a mapping that contains the arguments.
-    """
+    """Return (after, count), where `count` may be a mapping that contains both. Raises InvalidRequest."""
     if not isinstance(count, Mapping):
         return after, count
     options = dict(count)
@@ -181,7 +169,7 @@ def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int
 def tags_filter(tags: Any, match: Any, since: Any = None, until: Any = None) -> EventFilter:
     """The filter for `read_by_tags`. Raises InvalidRequest if there are no tags."""
     if match not in ("any", "all"):
-        raise InvalidRequest("match must be 'any' or 'all'", pointer="match")
+        raise InvalidRequest("`match` must be 'any' or 'all'", pointer="match")
     return EventFilter(tags=_not_empty(tags, "tags"), tags_match=match, since=since, until=until)
 
 

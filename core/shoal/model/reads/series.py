@@ -16,7 +16,7 @@ from shoal.model.time.timestamps import Span
 
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
-"""The most numeric segments in a path. Each may be a key or an array index, which doubles SQLite's lookups."""
+"""The most numeric segments in a path. SQLite must try each as both a key and an array index, doubling the work."""
 NUMBER_CHARACTERS: Final = 64
 """A string longer than this is not parsed as a number. The limit bounds the work for each event."""
 
@@ -101,10 +101,7 @@ class Series(NamedTuple):
 
 
 class Intervals(NamedTuple):
-    """Divides a time span into `points` equal intervals.
-
-    The last interval includes the end of the span, so that a span of round length has intervals of round length.
-    """
+    """Divides a time span into `points` equal intervals. The last interval includes the end of the span."""
 
     span: Span
     points: int
@@ -195,9 +192,7 @@ def numeric_fields(data: Any, steps: FieldPath = ()) -> Iterator[str]:
 def number_in(value: Any) -> float | None:
     """Convert a value to a finite number for series and alarms. Return None if that is not possible.
 
-    True and false become 1 and 0. A string is accepted if it is a decimal number in ASCII, with optional white space
-    around it. "NaN" and "inf" are rejected because they are not measurements. "1,500" is rejected because the comma
-    means different things in different countries.
+    Booleans become 1 and 0. A string must be a plain decimal number in ASCII, so "NaN" and "1,500" are rejected.
     """
     if isinstance(value, bool):
         return float(value)

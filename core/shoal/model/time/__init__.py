@@ -1,4 +1,1 @@
-"""The rules of time: parsing timestamps, which time an event gets, which clock is trusted, and corrections.
-
-Clock readings are arguments.
-"""
+"""The rules of time: parsing timestamps, which time an event gets, which clock is trusted, and corrections."""

@@ -1,8 +1,6 @@
 """Corrections for the timestamps of events that were recorded while a clock was wrong.
 
-Each correction shifts a range of positions. Corrections are replicated, and are applied when events are read; the
-stored events stay unchanged. The number of corrections is limited, because each read checks positions against all of
-them.
+Stored events stay unchanged. Every read checks all corrections, so their number is limited.
 """
 
 from __future__ import annotations

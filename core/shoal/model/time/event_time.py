@@ -1,24 +1,16 @@
 """Chooses the timestamps of events: the wall clock if it is trusted, else the last event's time plus the elapsed time.
 
-A board may boot in 1970, in the year its image was built, or in 2106, and a clock may be wrong for an hour. An event
-therefore has two timestamps. `epoch_us` orders events and never decreases, whatever any clock does. `reading_us` is the
-best estimate of when the event happened, and may go backwards when a clock is corrected. The rules are:
+A board may boot in 1970 or in 2106, so an event has two timestamps. `epoch_us` orders events and never decreases.
+`reading_us` is the best estimate of when the event happened, and may go backwards when a clock is corrected.
 
 - A clock reading is *plausible* if it lies within the 20 years after the build date.
-- A plausible reading of quality `ntp` is *trusted*, and overrides all earlier assumptions.
-- A plausible reading of quality `rtc` is trusted if it is not before the last event and is within 24 hours of the
-  expected time. The expected time is this process's first trusted reading plus the monotonic time since then, so a
-  series of small jumps cannot add up to more than 24 hours.
-- While readings are untrusted, time follows the monotonic clock and may run ahead of it by one second in total. If that
-  second were allowed per event, a thousand appends in a second could add a thousand seconds.
-- An empty store starts from a plausible reading even if that is untrusted, because such a reading is right in most
-  containers. Without a plausible reading, the store starts from the build date.
+- A plausible NTP reading is *trusted*. So is a reading that an operator approves through `allow`.
+- A plausible hardware clock reading is trusted if it is not before the last event, and if the clock has jumped by at
+  most 24 hours in total since this process first trusted it.
+- While readings are untrusted, time follows the monotonic clock and may gain at most one second on it in total.
+- An empty store starts from any plausible reading, which is right in most containers, or else from the build date.
 - `epoch_us` ignores a forward jump of more than 24 hours within one boot, because it could never be moved back. The
-  exception is the change from a hardware clock to synchronised time, since a hardware clock without a battery starts at
-  the time of the last shutdown.
-- An operator who knows that a reading is right can make it trusted through `allow`.
-
-All state is relative to the monotonic clock (offset = epoch - monotonic), which never jumps.
+  first NTP reading is exempt, because a hardware clock without a battery can be far behind.
 """
 
 from __future__ import annotations
@@ -48,14 +40,10 @@ def happened_us(reading_us: int, epoch_us: int) -> int:
 
 
 def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_us: int = LAST_US) -> int:
-    """Return a sender's timestamp `time_us`, limited to the event's arrival time where that is safe.
+    """Return a sender's timestamp `time_us`, capped at the event's arrival time `arrived_us` where that is safe.
 
-    The arrival time `arrived_us` may itself be wrong, so the limit applies in only two cases:
-
-    - The local clock has been trusted since the event arrived.
-    - `time_us` is still in the future, and must therefore be wrong.
-
-    `now_us` is the current time, or None if the local clock is not trusted now.
+    The cap applies if the local clock has been trusted since the arrival, or if `time_us` is still in the future.
+    `now_us` is the current time, or None if the local clock is not trusted now, in which case there is no cap.
     """
     if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
         return min(time_us, arrived_us)
@@ -67,8 +55,6 @@ class Known(NamedTuple):
 
     - `anchor` is the offset of the first NTP reading or, until there is one, of the first trusted reading.
     - `ceiling` is the largest offset that an untrusted reading may produce.
-
-    Both are None before the first reading.
     """
 
     anchor: int | None = None
@@ -149,8 +135,7 @@ class EventTime:
     def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:
         """Return the timestamps for events that are appended now. `last_us` is as in `evaluate_reading`.
 
-        Both timestamps may be earlier than those of previous events. The state machine ensures that `epoch_us`
-        increases.
+        The results may go backwards; the state machine ensures that the stored `epoch_us` does not.
         """
         time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
         steady_us = monotonic_ms * 1000 + (self._known.anchor or 0)

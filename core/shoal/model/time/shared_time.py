@@ -2,12 +2,9 @@
 
 A node whose own clock is synchronised uses that clock. Any other node uses the first of these that applies:
 
-1. The median time of the nodes that are synchronised now, so that one wrong clock among three has no effect.
-2. A time that an operator set on any node, if it was set more recently than this node's time was confirmed.
-3. The time of nodes that were synchronised earlier, if this node has no time yet.
-
-A known time is kept as an offset from the monotonic clock, which never jumps. Its origin and hop count are kept with
-it, so that a node recognises its own time when a peer sends that time back.
+- The median time of the nodes that are synchronised now, so that one wrong clock among three has no effect.
+- A time that an operator set on any node, if it is more recent than the time that this node is using.
+- The time of nodes that were synchronised earlier, if this node has no time yet.
 """
 
 from __future__ import annotations
@@ -29,10 +26,7 @@ TRIP_MS_MAX: Final = 2_000
 READING_US: Final = 10_000
 """The measurement error allowed between two correct clocks, in addition to half the round-trip time."""
 LATER_MS: Final = 5_000
-"""An operator's time replaces the current one only if it was set this long after the current one was confirmed.
-
-The margin is needed because the two moments are measured by different clocks.
-"""
+"""An operator's time replaces the time in use only if it is this much more recent, to allow for measurement error."""
 
 
 SHOWN_US_MAX: Final = 253_370_764_800_000_000
@@ -115,8 +109,7 @@ def choose(
 ) -> KnownTime | None:
     """Choose the time for a node without a synchronised clock. `known` is the node's previous choice.
 
-    Other nodes may echo a time that originated on this node. Such a time is used only if `known` is None, for example
-    after a restart.
+    This node's own time, echoed by a peer, is used only if `known` is None, for example after a restart.
     """
     others = [each for each in received if known is None or each.known_by != own_id]
     live = [each for each in others if not each.told and now_ms - each.since_ms < LIVE_MS]
@@ -133,11 +126,7 @@ def choose(
 
 
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
-    """Return the lower median of the times, counting each originating node once.
-
-    `before` is the previous choice. Its originating node is kept as long as that node's time is within its measurement
-    error of the median.
-    """
+    """Return the lower median, one vote per originating node. Keep the origin of `before` if it agrees with that."""
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):
         nearest.setdefault(one.known_by, one)

@@ -1,8 +1,7 @@
 """Decides whether the time of a board is reliable enough to remove events by their age.
 
-The clock must have been synchronised for 24 hours without a jump. These hours add up across restarts. Only the wall
-clock can measure downtime, and it may be wrong after a restart. Downtime therefore counts towards the age of events
-only after another 24 synchronised hours.
+The clock must have been synchronised for 24 hours without a jump, counted across restarts. The clock may be wrong after
+a restart, so downtime adds to the age of events only after another 24 synchronised hours.
 """
 
 from __future__ import annotations
@@ -16,10 +15,7 @@ from shoal.base.clock import WallReading
 
 HOUR_MS: Final = 3_600_000
 STEADY_MS: Final = 24 * HOUR_MS
-"""How long the clock must be synchronised without a jump before events are removed by age.
-
-The delay keeps a briefly wrong clock from deleting a year of events.
-"""
+"""How long the clock must be synchronised before events are removed by age, so a brief error cannot delete data."""
 JUMP_US: Final = 60_000_000
 GAP_US: Final = 30 * 86_400_000_000
 """Downtime longer than this is treated as a clock jump."""

@@ -107,10 +107,7 @@ def _looks_like_other_unit(time_us: int) -> bool:
 
 
 def is_doubtful_bound(time_us: int) -> bool:
-    """Return whether a time bound was given as a number so small that it is probably not in microseconds.
-
-    Read as microseconds, the number lies within a year of 1970-01-01.
-    """
+    """Return whether a time bound is a number so small that it is probably not in microseconds."""
     return _looks_like_other_unit(time_us) or (0 < time_us < YEAR_US and not isinstance(time_us, Exact))
 
 
@@ -126,15 +123,12 @@ def wrong_unit(number: int, pointer: str) -> InvalidRequest:
 
 
 def as_sent(time_us: int) -> int | str:
-    """Encode a parsed timestamp for a request. An `Exact` one becomes text, so that its unit is not doubted."""
+    """Encode a parsed timestamp for a request. An `Exact` one becomes text, so that it is not mistaken for seconds."""
     return timestamp(time_us) if isinstance(time_us, Exact) else time_us
 
 
 def between(since: Any, until: Any, pointer: str = "") -> Span | None:
-    """Return the span from `since` to `until`, or None if both are None. Raises InvalidRequest.
-
-    A single None leaves that end of the span open.
-    """
+    """Return the span from `since` to `until`, open where one is None, or None if both are. Raises InvalidRequest."""
     if since is None and until is None:
         return None
     return Span(
@@ -149,7 +143,7 @@ def span_of(selection: EventFilter) -> Span | None:
 
 
 def beginning_of(selection: EventFilter) -> Span:
-    """The time span that a live tail selects. Raises InvalidRequest if the filter has an `until`."""
+    """The time span that a live read selects. Raises InvalidRequest if the filter has an `until`."""
     if selection.until is not None:
-        raise InvalidRequest("a live tail has no end: leave out until", pointer="until")
+        raise InvalidRequest("a live read has no end: leave out `until`", pointer="until")
     return span_of(selection) or ALWAYS

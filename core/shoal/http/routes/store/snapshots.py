@@ -74,11 +74,7 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
-    """Raises InvalidRequest if the snapshots are too large for one response.
-
-    This list has no pages, and a truncated list would look complete to a client. The check uses only the sizes,
-    because all snapshots of a stream together may not fit into the board's memory.
-    """
+    """Raise InvalidRequest if the snapshots exceed one response. A truncated list would look complete to a client."""
     size = sum(sizes.values())
     if size > limits.page_bytes and len(sizes) > 1:
         raise InvalidRequest(

@@ -29,7 +29,7 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a store. Also succeeds if it exists."""
     context, name = call.context, call.store_name
     if await call.body():
-        raise InvalidRequest("send the request to create a store without a body", pointer="")
+        raise InvalidRequest("a request to create a store must be sent without a body", pointer="")
     new = name not in context.node.stores
     await context.node.create_store(name)
     return call.respond(_shown(call.store), status=201 if new else 200)
@@ -79,7 +79,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "Create a store",
         {
             201: Response("The store was created", responses.StoreName),
-            200: Response("It existed already", responses.StoreName),
+            200: Response("The store already existed", responses.StoreName),
         },
         of_store=False,
         all_streams=True,

@@ -35,7 +35,7 @@ _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
 _CONDITIONS: Final = (preconditions.MATCH, preconditions.NONE_MATCH)
 _NOT_MODIFIED: Final = Response(
-    "The stream is still at a version that `If-None-Match` names", headers=("ETag",)
+    "The stream is still at a version listed in `If-None-Match`", headers=("ETag",)
 )
 
 
@@ -98,14 +98,14 @@ class Folding(ReadQuery, frozen=True, kw_only=True):
 
 
 async def read(call: Call, query: StreamRead) -> web.StreamResponse:
-    """Respond with a single page, an NDJSON stream or a live tail, depending on `Accept`."""
+    """Respond with one page, an NDJSON stream or live server-sent events, depending on `Accept`."""
     resumed = await sse.last_event_id(call)
     since, until = with_plus(query.since), with_plus(query.until)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         preconditions.check_known(call.request, ())  # a live response has no ETag
-        # A stream that does not exist yet may be tailed. A permanently deleted stream is refused now, while an error
-        # can still set the HTTP status.
+        # A client may follow a stream that does not exist yet. A permanently deleted stream is refused now, while an
+        # error can still set the HTTP status.
         with suppress(StreamNotFound):  # the read starts after the last version, so it loads no event
             await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
@@ -132,10 +132,7 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
 
 
 async def _not_modified(call: Call) -> web.Response | None:
-    """Return a 304 response if the client has the stream's current version, and None otherwise.
-
-    Raises WrongExpectedVersion, InvalidRequest.
-    """
+    """Return a 304 response if the client is up to date, else None. Raises WrongExpectedVersion, InvalidRequest."""
     if not preconditions.given(call.request):
         return None
     version = await call.store.streams.get_version(call.stream_id, consistency="local")
@@ -191,10 +188,7 @@ async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
 
 
 async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsPage:
-    """Return a page of the streams that the token grants.
-
-    If no single pattern covers those streams, the index is read once per token pattern and the results are merged.
-    """
+    """Return a page of the streams that the token may read, merging one listing per token pattern if necessary."""
     pattern, prefix = _listed(call, query), query.prefix or ""
     system = query.system or prefix.startswith("$") or call.access.names_system(pattern)
     read = partial(call.store.streams.list_page, prefix, after=query.after, count=limit, system=system)
@@ -209,10 +203,7 @@ async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsP
 
 
 def _listed(call: Call, query: StreamListing) -> str | None:
-    """Return the stream pattern for a listing. Raises Forbidden.
-
-    The result is limited to the token's streams, or is None if no single pattern can express that limit.
-    """
+    """Return one pattern for the requested streams that the token may read, if one exists. Raises Forbidden."""
     covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
     return covering or call.access.confine(query.pattern, "pattern")
 

@@ -109,10 +109,7 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
 
 
 async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.StreamResponse:
-    """Respond with the leased events. If the response certainly did not reach the client, release the leases.
-
-    The events are then delivered again at once. Raises ConnectionError, TooBusy.
-    """
+    """Respond with the events, and release their leases if sending fails. Raises ConnectionError, TooBusy."""
     leases = [event.lease for event in events]
     try:
         if call.gone:
@@ -253,10 +250,7 @@ def _check_own(access: Access, kind: str, selector: Any) -> None:
 
 
 def _check_of(call: Call) -> SubscriptionCheck | None:
-    """Return a function that raises Forbidden for subscriptions that the token may not use.
-
-    Return None if the token is unrestricted.
-    """
+    """Return a function that raises Forbidden for a subscription the token may not use, or None if it may use all."""
     access = call.access
     return (lambda found: _check_own(access, found.type, found.selector)) if access.patterns else None
 
@@ -264,8 +258,8 @@ def _check_of(call: Call) -> SubscriptionCheck | None:
 async def _own(call: Call) -> LocalSubscriptions:
     """Check that the token may use the subscription in the path, and return the store's subscriptions.
 
-    Call this right before using the subscription, after the whole body was read. Otherwise the subscription could be
-    deleted after the check, and recreated with a definition that the token does not grant. Raises Forbidden, NotFound.
+    Call this after reading the request body. During that read, the subscription could be replaced by one that the token
+    may not use. Raises Forbidden, NotFound.
     """
     subscriptions, check = call.store.subscriptions, _check_of(call)
     if check is not None:
@@ -276,7 +270,7 @@ async def _own(call: Call) -> LocalSubscriptions:
 _ONE: Final = "/subscriptions/{name}"
 _STORED: Final = Response("The subscription", bodies.StoredSubscription)
 _SETTLED: Final = Response(
-    "The events are acknowledged; durably, unless `ack_durability` is `lazy`", Checkpoint
+    "The events are acknowledged; this is durable unless `ack_durability` is `lazy`", Checkpoint
 )
 
 
@@ -362,7 +356,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "Create a subscription",
         {
             201: Response("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
-            200: Response("It existed already, with the same definition", bodies.StoredSubscription),
+            200: Response("It already existed with the same definition", bodies.StoredSubscription),
         },
         Body(bodies.SentSubscription),
         (AlreadyExists, BodyTooLarge),
@@ -412,7 +406,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "/nack",
         nack,
         "Retry, park or skip events",
-        Response("The events will be retried, are parked, or are skipped", Checkpoint),
+        Response("The events are queued for a retry, parked or skipped", Checkpoint),
         bodies.SentNack,
         LeaseExpired,
     ),
