@@ -74,10 +74,7 @@ def parser() -> argparse.ArgumentParser:
 
 
 def read_config(arguments: Mapping[str, Any], environ: Mapping[str, str]) -> Config:
-    """Load the configuration from the arguments, the environment and the configuration file.
-
-    The file is named by `--config` or by an environment variable. Raises ConfigError.
-    """
+    """Load the configuration from the arguments, the environment and the TOML file. Raises ConfigError."""
     values = dict(arguments)
     path = values.pop("config", None) or environ.get(CONFIG_FILE_VARIABLE)
     return load(values, environ, _read_file(path) if path else None)

@@ -1,8 +1,4 @@
-"""Folds events into one state in the caller's process.
-
-A value tagged with `Sum` is added to the field's current value. Any other value, with or without the tag `Overwrite`,
-replaces the current value.
-"""
+"""Folds events into one state. A value tagged `Sum` is added to the state's field; any other value replaces it."""
 
 from __future__ import annotations
 

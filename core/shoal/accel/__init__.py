@@ -1,4 +1,1 @@
-"""Accelerated primitives. Each has a pure Python implementation and uses a native one if that can be imported.
-
-Both produce identical values, so the packages installed on a board never change a result.
-"""
+"""Primitives that use native code if it is installed. Their pure Python fallbacks return identical values."""

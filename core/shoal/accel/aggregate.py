@@ -33,10 +33,7 @@ def implementation() -> Literal["native", "python"]:
 
 
 def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int | float | Decimal:
-    """Sum the plain numbers and `Sum` tags in `field`, and ignore other values.
-
-    With `exact`, numbers are added as decimals without rounding, as in `foldl`.
-    """
+    """Sum the numbers and `Sum` tags in `field`, ignoring other values. With `exact`, nothing is rounded."""
     total: int | float | Decimal = 0
     for fields in _fields(events, exact=exact):
         value = read_tag(fields.get(field))

@@ -1,7 +1,7 @@
-"""The 64-bit XXH3 hash in pure Python. `accel.hash` falls back to it if the xxhash package is missing.
+"""The 64-bit XXH3 hash in pure Python, used if the xxhash package is missing.
 
-The code follows the algorithm's specification (github.com/Cyan4973/xxHash, doc/xxhash_spec.md). Hashing takes 2 to 25
-us for up to 240 bytes and about 60 ns for each further byte, which is fast enough to open any journal on any board.
+It follows github.com/Cyan4973/xxHash, doc/xxhash_spec.md. Hashing takes 2 to 25 us for up to 240 bytes, and about 60 ns
+for each further byte.
 """
 
 from __future__ import annotations

@@ -13,16 +13,16 @@ Further subjects share one combined notification until the number drops below th
 """
 MAX_SUBJECTS: Final = 10_000
 CALM_MS: Final = (0, 60_000, 300_000, 1_800_000)
-"""How long the condition must stay false before the alarm stops firing. The time grows with each firing.
+"""How long the condition must stay false to end an alarm's first, second, third and later firings.
 
-The first incident ends at once, but a value that hovers around the threshold keeps the alarm firing.
+The delay grows so that a value that hovers around the threshold does not make the alarm flap.
 """
 FORGET_MS: Final = 3_600_000
 """When a condition has been false for this long, the count of firings is reset."""
 SETTLE_MS: Final = 2_000
-"""How long to wait for newer events before an event's age counts as time for which the condition has held.
+"""How long to wait for newer events before assuming that an old event's value is still current.
 
-An old event may be the start of a backlog, and the rest of the backlog may show that the condition has ended.
+The old event may be the first of a backlog, whose later events show that the condition has ended.
 """
 OVERFLOW_PAUSES_MS: Final = (0, 1_000, 5_000, 15_000, 60_000, 300_000)
 """The growing pauses between notifications about the subjects that exceed `MAX_FIRING`."""
@@ -33,7 +33,7 @@ NAME_CHARACTERS: Final = 80
 class Observation(NamedTuple):
     """Whether an alarm's condition holds for one subject, which is a stream, a node or a subscription.
 
-    - `version`: the version of a silent stream. A higher version tells the next leader that the silence has ended.
+    - `version`: for a stream that receives no events, its version. The next leader uses it to detect new events.
     - `age_ms`: the age of the observed event, if any, at the time `at_ms`.
     - `held_ms`: how long the condition had already held when that event happened.
     """
@@ -169,10 +169,7 @@ class Evaluator:
             del self._subjects[observation.subject]
 
     def move_wait(self, name: str, held_ms: int) -> None:
-        """Set how long the condition had held at the last observation of the subject `name`.
-
-        An event that arrives out of order can change the time at which the condition began.
-        """
+        """Correct how long the condition had held for subject `name`, after an event arrived out of order."""
         self._restored.pop(name, None)
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds:
@@ -180,19 +177,13 @@ class Evaluator:
             subject.since_ms = subject.latest.at_ms - held_ms
 
     def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
-        """Record that the condition has held for the subject `name` since the earlier time `since_ms`.
-
-        Does nothing if the condition has been false at any time since `first_check_ms`.
-        """
+        """Move the condition's start back to `since_ms`, if it has held for subject `name` since `first_check_ms`."""
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds and subject.since_ms <= first_check_ms:
             subject.since_ms = min(subject.since_ms, since_ms)
 
     def changes(self, now_ms: int) -> list[Observation]:
-        """Return, in order, an observation for each subject that started or stopped firing since the last call.
-
-        `holds` is true if the subject started firing, and false if it stopped.
-        """
+        """Return an observation for each subject that started (`holds`) or stopped firing since the last call."""
         # Drop the restored start times of subjects that are no longer observed, such as removed members.
         self._restored = {
             name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS
@@ -226,14 +217,11 @@ class Evaluator:
 
 
 def and_more(subjects: list[str]) -> str:
-    """Return the message "and N more: ..." for the subjects that exceed `MAX_FIRING`.
-
-    The message names the most recent subjects, so that a new subject is visible among many old ones.
-    """
+    """Return the message "and N more: ...", which names the newest of the subjects that exceed `MAX_FIRING`."""
     names = ", ".join(map(short, reversed(subjects[-NAMED_SUBJECTS:])))
     return f"and {len(subjects):,} more: {names}{', ...' if len(subjects) > NAMED_SUBJECTS else ''}"
 
 
 def short(name: str) -> str:
-    """Truncate a name for use in a message. Messages are stored, so their length is limited."""
+    """Truncate a name, to limit the size of the stored message that contains it."""
     return name if len(name) <= NAME_CHARACTERS else f"{name[:NAME_CHARACTERS]}..."

@@ -31,10 +31,7 @@ FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
 """The maximum number of past events that a probe reads, whether from the whole store or from one stream."""
 SEARCHED_EVENTS: Final = 1_000
-"""How many of a stream's newest events a probe searches to find the latest value of the field.
-
-If the alarm's rule or stored state names the stream, the higher limit `REPLAYED_EVENTS` applies instead.
-"""
+"""How many events to search for a stream's latest value. Streams that the alarm names get `REPLAYED_EVENTS`."""
 READ_COST: Final = 10
 """The fixed cost of one read from the store. The unit is the cost of decoding one event."""
 SCAN_COST: Final = 5_000
@@ -42,10 +39,7 @@ SCAN_COST: Final = 5_000
 PAUSE_FACTOR: Final = 20
 """After checking its streams, a silence probe pauses for this multiple of the time that the check took."""
 LATE_WARNING_MS: Final = 600_000
-"""Warn if all new readings of a stream are older than its latest reading for this long.
-
-The device's clock was probably reset.
-"""
+"""Warn if a stream's readings keep arriving out of order for this long, as after a reset of the device's clock."""
 RESTART_REPORTS: Final = frozenset(
     f"device.{name}"
     for name in (
@@ -53,7 +47,7 @@ RESTART_REPORTS: Final = frozenset(
         *("update_trying", "update_delayed", "update_failed", "update_refused", "updated"),
     )
 )
-"""The event types that a microcontroller sends when it restarts, even if its sensor is dead."""
+"""Event types that a microcontroller sends on restart. They do not show that its sensor works."""
 
 
 class _EventProbe(Probe[C]):
@@ -77,8 +71,7 @@ class _EventProbe(Probe[C]):
     async def _now(self) -> WallReading:
         """Return the current time, for computing the ages of events.
 
-        The clock may not be set yet during the first poll. In that case, return the arrival time of the store's newest
-        event if that is later than the clock's time.
+        If the clock is not set at the first poll, the result is at least the arrival time of the store's newest event.
         """
         now = self._clock.wall()
         if now.quality != "unknown" or self._started:
@@ -92,10 +85,9 @@ class _EventProbe(Probe[C]):
     async def _read_backward(
         self, stream_id: str, start: int | None, take: Callable[[Event], int | None], known: int = NO_STREAM
     ) -> None:
-        """Read a stream backward, and call `take` for each matching event.
+        """Call `take` for each matching event of a stream, backward from version `start` (None: the newest).
 
-        The read starts at version `start`, or at the end of the stream, and stops before it reaches version `known`.
-        `take` returns the timestamp back to which the read must continue, or None to stop the read.
+        The read stops before version `known`. `take` returns the oldest timestamp that it still needs, or None to stop.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0
@@ -149,10 +141,7 @@ class _EventProbe(Probe[C]):
 
 @dataclass(slots=True)
 class _Silence:
-    """Tracks how long a stream has been silent.
-
-    The stream's latest event was `age_ms` old at the time `seen_ms`. The stream has been read up to `version`.
-    """
+    """The state of a stream, read up to `version`. Its latest event was `age_ms` old at the time `seen_ms`."""
 
     seen_ms: int
     age_ms: int = 0
@@ -166,10 +155,7 @@ class _Silence:
 
 
 class SilenceProbe(_EventProbe[SilentCondition]):
-    """Detects silent streams by comparing stream versions between polls.
-
-    Only the newest events of the streams whose version has changed are read.
-    """
+    """Detects streams that receive no events, by comparing stream versions between polls."""
 
     def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
@@ -185,7 +171,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
     def waiting_since_ms(self) -> dict[str, int]:
         """Return `{pattern: start time}` while the stream pattern matches no stream, and otherwise `{}`.
 
-        Existing streams are omitted, because the start of their silence can be computed from their events.
+        Existing streams need no stored start time, because their last event provides it.
         """
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
@@ -249,8 +235,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # If the alarm fired before a restart, it keeps firing until a new event arrives, even if the clock has
-                # changed.
+                # After a restart, only a new event may stop a firing alarm. A change of the clock must not.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._observe_now(stream_id, "gets events again", holds=False)
@@ -283,8 +268,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if len(found) > MAX_SUBJECTS:
                 return None
             if (after := page.next) is None:
-                # Skip each board's stream of per-minute summaries. It is normally silent for a minute at a time, and
-                # would report each outage of the board a second time.
+                # Skip each board's stream of per-minute summaries. It has gaps of a minute by design, and an outage is
+                # already reported for the board's main stream.
                 summaries = {f"{name}-minutes" for name in found if name.startswith("board-")}
                 return {name: version for name, version in found.items() if name not in summaries}
 
@@ -307,9 +292,9 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._has_events = False
         self._stream_with_value: str | None = None
         self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
-        """Map each stream whose latest value has the wrong type for the condition to ((time, position), value)."""
+        """The streams whose latest value has the wrong type for the condition, each with ((time, position), value)."""
         self._late_ms: dict[str, tuple[int, int]] = {}
-        """For each stream whose new readings are all out of order, when the first and the last of them arrived."""
+        """Map each stream whose readings keep arriving out of order to the first and last time that this happened."""
         self._deletes: int | None = None
 
     async def poll(self) -> None:
@@ -364,8 +349,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
         if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # A backlog is a run of delayed readings that ends with an undelayed reading. If the rule has `for_ms`, keep a
-        # backlog in one batch, because any of its readings may show that the condition was interrupted.
+        # With `for_ms`, keep delayed readings in one batch until an undelayed reading follows. Any of them may show
+        # that the condition was interrupted.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _take_batch(self, batch: list[tuple[Event, Value]]) -> None:
@@ -463,10 +448,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         )
 
     def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
-        """Compare `value` with the condition and return the reading, or None if the value cannot be compared.
-
-        Also updates `_unreadable`.
-        """
+        """Evaluate the condition for `value`, and update `_unreadable`. Return None if `value` cannot be compared."""
         if value is None:
             return None
         stream_id, order = event.stream_id, (time_us, event.position)
@@ -491,7 +473,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
             problem = "is not a single value: choose one of its nested fields"
             if isinstance(value, str):
                 shown = short(msgspec.json.encode(value).decode())
-                problem = f"is {shown}, which is not a number: use equals to compare strings"
+                problem = f"is {shown}, which is not a number: use `equals` to compare strings"
             return f"has {'' if self._stream_with_value else 'seen '}no value: {name} in {short(stream_id)} {problem}"
         for stream_id, (first_ms, last_ms) in self._late_ms.items():
             if last_ms - first_ms >= LATE_WARNING_MS:

@@ -20,10 +20,7 @@ Value = str | float | bool | tuple[()] | None
 
 
 class FieldCache:
-    """Caches the watched field values of recent events.
-
-    Callers hold the lock `reading` while they process a page of events, so that only one page is in memory at a time.
-    """
+    """Caches the fields that alarms check. Callers hold the lock `reading` per page of events, to limit memory."""
 
     def __init__(self) -> None:
         self.reading = asyncio.Lock()

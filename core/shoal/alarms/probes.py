@@ -57,16 +57,13 @@ class Probe(ABC, Generic[C]):
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Map each subject that meets the condition but does not fire yet to the time when the condition began.
-
-        The result is stored for the next leader.
-        """
+        """Map each subject that meets the condition but does not fire yet to the time when the condition began."""
         return self.evaluator.waiting_since_ms
 
     def backdate(self, first_check_ms: int) -> None:
-        """Recompute from the stored timestamps when each subject's condition began. Called once the clock is set.
+        """Recompute when each condition began, now that the wall clock has been set.
 
-        This affects only conditions that have held since the alarm's first check, at `first_check_ms`.
+        Only conditions that have held since the alarm's first check, at `first_check_ms`, are affected.
         """
         for name, since_ms in self._stored_waits().items():
             self.evaluator.backdate(name, since_ms, first_check_ms)
@@ -134,6 +131,6 @@ class LagProbe(Probe[LagCondition]):
         else:
             self.warning = None
             counted, above = stats.lag - stats.uncounted, self._condition.above
-            # The lag is only partly counted. Report it only if the uncounted events cannot change the result.
+            # `stats.lag` is an upper bound. Report only if it and the lower bound, `counted`, give the same result.
             if counted > above or stats.lag <= above:
                 self._observe_now(name, f"is {counted:,} events behind", holds=counted > above)

@@ -139,7 +139,7 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
         case SilentCondition(stream, types):
             _check_selection(stream, types, limits)
             if not rule.for_ms:
-                raise InvalidRequest("set for_ms to how long a stream may be silent", pointer="/for_ms")
+                raise InvalidRequest("set `for_ms` to how long a stream may be silent", pointer="/for_ms")
         case ValueCondition() as condition:
             _check_value(condition, limits)
         case LagCondition(subscription):
@@ -178,7 +178,9 @@ def _check_value(condition: ValueCondition, limits: Limits) -> None:
     bounds = [bound for bound in (condition.below, condition.above) if bound is not None]
     if condition.equals is not None:
         if bounds:
-            raise InvalidRequest("equals cannot be combined with above or below", pointer="/condition/equals")
+            raise InvalidRequest(
+                "`equals` cannot be combined with `above` or `below`", pointer="/condition/equals"
+            )
         return
     if not bounds or not all(map(isfinite, bounds)):
         raise InvalidRequest(

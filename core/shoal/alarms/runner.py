@@ -29,10 +29,7 @@ class AlarmNode(Protocol):
 
 
 class AlarmRunner:
-    """Starts and stops the alarms of all stores as leadership changes.
-
-    The owner runs `run` under a supervisor, and calls `wake` whenever the leader may have changed.
-    """
+    """Runs the alarms of all stores on the leader. Supervise `run`, and call `wake` when the leader may change."""
 
     def __init__(self, node: AlarmNode, members: Members) -> None:
         self._node = node

@@ -33,9 +33,9 @@ from shoal.types import timestamp
 FIRST_CHECK_S: Final = 2.0
 """How long a request to create or replace an alarm waits for the alarm's first check."""
 UNSTORED_WAIT_MS: Final = 60_000
-"""How long a condition must hold before its start time is stored, so that short spikes cause no writes.
+"""A condition's start time is stored once it has held this long, or for a tenth of `for_ms` if that is shorter.
 
-A tenth of the rule's `for_ms` is used instead if that is shorter.
+Short spikes thus cause no writes.
 """
 
 _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
@@ -104,10 +104,7 @@ class RunningAlarm:
             await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_S)
 
     def state_with(self, rule: AlarmRule) -> AlarmState:
-        """Return the state with which the alarm continues when its rule changes to `rule`.
-
-        If the condition changes, all subjects stop firing.
-        """
+        """Return this alarm's state, adapted to the new `rule`. If the condition differs, all subjects stop firing."""
         state = self.state.with_rule(rule)
         if rule.condition != self.state.rule.condition:
             state.position, state.pending, state.overflow = self._store.head, {}, 0

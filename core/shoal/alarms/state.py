@@ -27,7 +27,7 @@ class Notice(msgspec.Struct, frozen=True):
 
 
 class Incident(msgspec.Struct, frozen=True):
-    """When and why an alarm began to fire for a subject. `version` is the stream's version if it is silent."""
+    """When and why an alarm began to fire for a subject. A silence alarm also records the stream's `version`."""
 
     since: str
     message: str
@@ -80,8 +80,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     def with_rule(self, rule: AlarmRule) -> AlarmState:
         """Return a copy of this state that uses `rule`. Targets that are in both rules keep their queued notices."""
         before = dict(zip(self.rule.notify, self.waiting, strict=True))
-        # Ignore secrets when comparing target URLs. A target then keeps its queue if its password is corrected, or is
-        # re-entered after a restore from backup.
+        # Compare URLs without their secrets, so that a target keeps its queue when its password changes.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
         waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
         return AlarmState(

@@ -11,15 +11,12 @@ from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
 PROMPT_US: Final = 1_000
-"""An event that arrives within this time after its timestamp is treated as having no delay.
+"""An event that arrives within this time after its timestamp counts as undelayed.
 
-All appends in one log entry share a timestamp, but their arrival times are one microsecond apart.
+The tolerance is needed because appends in one log entry share a timestamp, but get arrival times 1 us apart.
 """
 MAX_DELAY_US: Final = 86_400_000_000
-"""The longest plausible delay between a reading and its arrival.
-
-A longer delay indicates an import or a wrong clock, so the reading's age is then measured from its arrival.
-"""
+"""The longest plausible delay of a reading. A longer one suggests an import or a wrong clock, and is ignored."""
 KEPT_TIMES: Final = 16
 
 
@@ -69,10 +66,7 @@ class Timeline:
         return 0 if self.since_us is None else max(0, until_us - self.since_us) // 1_000
 
     def add(self, reading: Reading) -> bool:
-        """Add a reading, and return whether it has the latest timestamp so far.
-
-        A reading that arrives out of order can still change `since_us`.
-        """
+        """Add a reading, and return whether it is the newest so far. An older reading can still change `since_us`."""
         is_latest = self.latest is None or reading > self.latest
         if is_latest:
             self.latest = reading

@@ -1,4 +1,1 @@
-"""Small building blocks that every other package may use, such as clocks, ids and addresses.
-
-These modules import only each other, `shoal.errors` and `shoal.types`.
-"""
+"""Building blocks such as clocks, ids and addresses. They import only each other, `shoal.errors` and `shoal.types`."""

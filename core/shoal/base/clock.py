@@ -13,10 +13,7 @@ BUILD_EPOCH_US: Final = 1_793_491_200_000_000
 """2026-11-01, around the time of this release. A clock that reads earlier is wrong."""
 
 UNSYNCHRONISED_US: Final = 16_000_000
-"""The maximum error that the kernel reports for an unsynchronised clock.
-
-The kernel reports this value at boot, and reaches it again nine hours after losing NTP.
-"""
+"""The kernel's `maxerror` for an unsynchronised clock: its value at boot, and nine hours after losing NTP."""
 
 
 class WallReading(NamedTuple):
@@ -36,10 +33,7 @@ class Clock(Protocol):
         """The wall clock time and its quality."""
 
     def epoch_ms(self) -> int:
-        """Return the wall-clock time in milliseconds since 1970, without checking its quality.
-
-        This is meant for generating ids, which need not be in time order.
-        """
+        """Return the wall-clock time in milliseconds since 1970, for generating ids. Its quality is not checked."""
 
 
 class SystemClock:
@@ -55,10 +49,7 @@ class SystemClock:
         self._quality_until_ms = -1
 
     def monotonic_ms(self) -> int:
-        """Return the milliseconds since boot, including time spent suspended.
-
-        Without that time, a suspend would look like a jump of the wall clock.
-        """
+        """Return the milliseconds since boot. Suspended time counts, so a suspend is not mistaken for a clock jump."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
     def epoch_ms(self) -> int:

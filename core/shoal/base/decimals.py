@@ -13,10 +13,7 @@ from shoal.errors import InvalidRequest
 from shoal.types import JSON, decode_payload
 
 SUM_DIGITS: Final = 700
-"""The maximum number of digits in an exact sum, which is enough for the sum of any two floats.
-
-Without a limit, 1 + 1e-999999999 would need a billion digits.
-"""
+"""The digit limit of an exact sum. Any two floats fit, but 1 + 1e-999999999, with a billion digits, does not."""
 
 _SUMS: Final = Context(SUM_DIGITS, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[Inexact, InvalidOperation])
 _perhaps_rounded = re.compile(rb"[0-9][0-9.]{15}|[eE]-").search

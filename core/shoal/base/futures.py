@@ -13,11 +13,7 @@ def resolve(future: asyncio.Future[Any], outcome: object) -> None:
 
 
 def fail(future: asyncio.Future[Any], error: BaseException) -> None:
-    """Set a future's exception, unless the future is already done or cancelled.
-
-    The exception is marked as retrieved, so that asyncio does not log "exception was never retrieved" if the waiter
-    has gone.
-    """
+    """Set a future's exception, unless the future is done. An unretrieved exception is not logged."""
     if not future.done():
         future.set_exception(error)
         future.exception()

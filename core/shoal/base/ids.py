@@ -1,7 +1,6 @@
 """Event ids, which are generated as UUIDv7. Any UUID in canonical form is stored as 16 bytes.
 
-The ids of one generator always increase, so the pages of a B-tree index fill sequentially. That costs 0.7 kB per event,
-compared with 2.6 kB for random ids.
+Increasing ids fill the pages of a B-tree index in order. That costs 0.7 kB per event, against 2.6 kB for random ids.
 """
 
 from __future__ import annotations
@@ -27,8 +26,7 @@ _CANONICAL = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}").fullmatch
 class EventIds:
     """Generates UUIDv7 ids (RFC 9562, 5.7): 48 bits of milliseconds, a 12-bit counter, 62 random bits.
 
-    The counter overflows into the milliseconds, and backward clock jumps are ignored, so the ids always increase. This
-    class is not thread-safe: use it only on the event loop's thread.
+    The ids always increase, even if the counter overflows or the clock is set back. Not thread-safe.
     """
 
     __slots__ = ("__weakref__", "_entropy", "_next_tick", "_now_ms", "_tails")

@@ -1,7 +1,6 @@
-"""Notifies objects of a fork. A child process inherits objects and open files, but no other threads.
+"""Notifies objects of a fork, after which the child has the parent's open files but not its threads.
 
-An object that a child must not use is registered with the function `own`. After a fork, the object's `inherited` method
-is called in the child before any other code runs.
+Register an object with `own`. Its `inherited` method is then called in the child, before any other code runs.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The building blocks of aggregation: reading an item's fields, decoding tagged values, and adding numbers.
 
-When events are folded into a state, a tag says how an event's field changes the same field of the state. In JSON and
-CBOR, tags are encoded as `{"$sum": n}` and `{"$overwrite": value}`. `model.aggregates` and `accel.aggregate` share this
-module, because they may not import each other.
+A tag says how an event's field changes the aggregated state. It is encoded as `{"$sum": n}` or `{"$overwrite": value}`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""Wildcards of stream patterns. `*` matches any text and `?` one character, and the whole text must match.
-
-`model.reads.query` and `accel.filter` share this module, because they may not import each other.
-"""
+"""Wildcards of stream patterns. `*` matches any text and `?` one character, and the whole text must match."""
 
 from __future__ import annotations
 
@@ -10,10 +7,7 @@ from collections.abc import Callable
 
 
 def compile_wildcard(pattern: str) -> Callable[[str], bool]:
-    """Return a function that tests whether a whole text matches `pattern`.
-
-    A test takes at most len(pattern) * len(text) steps.
-    """
+    """Return a function that tests a whole text against `pattern`, in at most len(pattern) * len(text) steps."""
     stars = pattern.count("*")
     if "?" not in pattern:
         if stars == 0:
@@ -28,9 +22,8 @@ def compile_wildcard(pattern: str) -> Callable[[str], bool]:
 def wildcard_to_regex(pattern: str) -> str:
     """Translate `pattern` into a regular expression, for use with `re.fullmatch` and `re.DOTALL`.
 
-    Each literal between two stars is matched at its first occurrence, in an atomic group. A later occurrence can never
-    succeed where the first fails, so no backtracking is needed. The literal after the last star is matched only at the
-    end of the text.
+    Atomic groups prevent backtracking. This is safe because the earliest match of the text between two stars leaves the
+    most room for the rest of the pattern.
     """
     first, *runs = re.split(r"\*+", pattern)
     if not runs:
@@ -42,9 +35,9 @@ def wildcard_to_regex(pattern: str) -> str:
 
 
 def overlap(one: str, other: str, never_first: str = "") -> bool:
-    """Return whether some text matches both patterns.
+    """Return whether some text matches both patterns and does not begin with the character `never_first`.
 
-    `never_first` is a character with which the text must not begin. Neither pattern may begin with that character.
+    Neither pattern may begin with that character.
     """
     if "*" in one and "*" in other:
         # Only the prefixes and suffixes can conflict, because a star can match the middle of the other pattern.

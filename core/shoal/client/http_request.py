@@ -37,8 +37,8 @@ _OTHER_HOST = frozenset({62, 64})
 class Outgoing(NamedTuple):
     """A request to a node. `path` is already percent-encoded.
 
-    `history` is the store's history id, which the node checks because event positions are valid in only one history.
-    The id is "" if it is unknown or the request contains no positions.
+    `history` is the store's history id, or "". With it, the node can reject positions from before a restore or
+    recovery.
     """
 
     method: str
@@ -68,10 +68,7 @@ class Reply(NamedTuple):
 
 
 class HttpExchange:
-    """Sends requests to nodes.
-
-    Connections stay open for later requests. A new connection is opened when all existing ones are in use.
-    """
+    """Sends requests to nodes. Connections are reused, and a new one is opened when all are busy."""
 
     def __init__(self, token: str | None, tls: ssl.SSLContext | None = None) -> None:
         self._headers = {"Accept": JSON} | ({"Authorization": f"Bearer {token}"} if token else {})
@@ -84,10 +81,9 @@ class HttpExchange:
         own(self)
 
     def inherited(self) -> None:
-        """Close the inherited sockets in a forked child. See shoal.base.processes.
+        """Close the inherited sockets in a forked child. Does nothing if no request was sent before the fork.
 
-        Otherwise the child would keep the connections open after the parent exits, and the node would assume that the
-        parent's consumer is still running. If no request was sent before the fork, both processes can use this object.
+        If they stayed open after the parent exits, the node would assume that the parent's consumer is still running.
         """
         if self._session is not None:
             self.is_inherited = True
@@ -108,10 +104,9 @@ class HttpExchange:
     async def send(
         self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending | None = None
     ) -> Reply:
-        """Send a request to the node at `url`, and return the response.
+        """Send a request to the node at `url`, and record in `sending` whether a connection was obtained.
 
-        Raises the error that the node returns, Timeout after `timeout_ms`, or Unreachable. `sending` records whether a
-        connection was obtained, so that a caller that cancels the request knows whether the request may have arrived.
+        Raises the error that the node returns, Timeout after `timeout_ms`, or Unreachable.
         """
         import aiohttp
 
@@ -202,7 +197,7 @@ class HttpExchange:
             import aiohttp
 
             self._session = aiohttp.ClientSession(
-                # No connection limit, because tails and idle consumers could occupy every connection indefinitely.
+                # No connection limit, because live reads and long polls could occupy every connection indefinitely.
                 connector=aiohttp.TCPConnector(limit=0, socket_factory=self._make_socket),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=2**18,

@@ -19,10 +19,7 @@ class _Watched(NamedTuple):
 
 
 class LivenessCheck:
-    """Probes a node whose event streams have all been silent for `every_ms`, and closes them if the probe fails.
-
-    All streams from the same node share one probe.
-    """
+    """Probes a node if none of its event streams delivers data for `every_ms`, and closes them if that fails."""
 
     def __init__(self, probe: Callable[[Endpoint], Awaitable[bool]], every_ms: int) -> None:
         self._probe = probe

@@ -35,10 +35,7 @@ class _Cluster(msgspec.Struct):
 
 
 class MemberDiscovery:
-    """Keeps `nodes` up to date with the members of the cluster.
-
-    The member list is refreshed in the background, and only when the client makes a call. An idle client sends nothing.
-    """
+    """Keeps `nodes` up to date with the cluster's members. Calls trigger refreshes; an idle client sends nothing."""
 
     def __init__(
         self,
@@ -86,10 +83,7 @@ class MemberDiscovery:
             await asyncio.wait([self._refreshing])
 
     async def _refresh(self) -> None:
-        """Query the nodes one after another until one returns the member list.
-
-        A node that responds with NotFound is not in a cluster. If all nodes fail, a later refresh tries again.
-        """
+        """Ask the nodes in turn for the member list. Stop at NotFound, which means that there is no cluster."""
         for node in self._nodes.by_availability(self._now_ms()):
             try:
                 if self._take(node, await self._fetch(node)):
@@ -100,10 +94,7 @@ class MemberDiscovery:
                 continue
 
     def _take(self, node: Endpoint, body: bytes) -> bool:
-        """Apply the member list that `node` returned, and return True.
-
-        If `node` has left the cluster, its list may be stale, so ignore the list and return False.
-        """
+        """Apply the member list from `node`. Return False, and ignore the list, if `node` has left the cluster."""
         cluster = msgspec.json.decode(body, type=_Cluster)
         self._nodes.responded(node)
         node.node_id = cluster.node_id or node.node_id
@@ -139,10 +130,7 @@ def is_node_url(url: str) -> bool:
 
 
 def is_usable_url(url: str, reported_by: str) -> bool:
-    """Return whether this client can use a member's `url`, which it learned from the node at `reported_by`.
-
-    A loopback URL is usable only if `reported_by` is a loopback URL too.
-    """
+    """Return whether `url` is a valid node URL. A loopback URL is valid only if `reported_by` is loopback too."""
     if not is_node_url(url):
         return False
     return is_loopback(urlsplit(reported_by).hostname or "") or not is_loopback(urlsplit(url).hostname or "")

@@ -8,10 +8,7 @@ from shoal.base.backoff import backoff
 
 
 class Endpoint:
-    """A node as the client sees it: its URL, its node id if known, and its backoff state after failures.
-
-    `given` is true for a URL that was passed to `connect`, and false for a URL that was discovered.
-    """
+    """A node's URL, id and backoff state. `given` is true if the URL was passed to `connect`, not discovered."""
 
     __slots__ = ("avoid_until_ms", "failures", "given", "node_id", "url")
 
@@ -80,9 +77,9 @@ class NodePool:
         self._avoid(node, now_ms + int(backoff(node.failures, self._backoff_ms, self._max_backoff_ms)))
 
     def without_leader(self, node: Endpoint, now_ms: int, leader_id: str | None = None) -> None:
-        """Record that `node` has no connection to a leader, and avoid it for about as long as an election takes.
+        """Avoid `node`, which cannot reach a leader, for about as long as an election takes.
 
-        `leader_id` is the leader that the node reported, if any. Another node may be able to reach that leader.
+        `leader_id` is the leader that the node named, if any. The client may still be able to reach that leader.
         """
         self._avoid(node, now_ms + self._backoff_ms)
         if leader_id is not None and leader_id != node.node_id:

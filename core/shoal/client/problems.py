@@ -28,10 +28,7 @@ _BY_STATUS: Mapping[int, type[ShoalError]] = {
     413: BodyTooLarge,
     429: TooBusy,
 }
-"""The error class for each HTTP status, used when a response has no problem document.
-
-Such responses come from a proxy or from the server's HTTP library.
-"""
+"""The error class for each HTTP status, for responses without a problem document, such as those of a proxy."""
 _GATEWAY_STATUSES = frozenset({502, 503, 504})
 
 

@@ -150,9 +150,9 @@ def connect(
       OutcomeUnknown.
     - `attempt_ms`: if a node has not responded after this time, the request is also sent to another node.
     - `connect_timeout_ms`: the time limit for opening a connection.
-    - `heartbeat_timeout_ms`: a tail reconnects if it receives nothing for this long.
+    - `heartbeat_timeout_ms`: a live read (`tail`) reconnects if it receives nothing for this long.
     - `retry`: the policy for retrying failed requests.
-    - `on_tail`: called with the error when a tail loses its connection, and with None when the tail has reconnected.
+    - `on_tail`: called with the error when a live read loses its connection, and with None when it has reconnected.
     - `clock`, `sleep`, `random`: replace time and randomness in tests.
     """
     if not urls:

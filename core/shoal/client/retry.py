@@ -1,7 +1,4 @@
-"""Decides whether and when to retry a failed call.
-
-Whether a retry is safe depends on the call's `Effect`. The pauses use exponential backoff with jitter.
-"""
+"""Decides whether a failed call may be retried (see `Effect`), and after what backoff."""
 
 from __future__ import annotations
 
@@ -42,9 +39,9 @@ class Effect(Enum):
 class RetryPolicy(msgspec.Struct, frozen=True):
     """How many times and how quickly a failed call is retried.
 
-    A round tries each node once, and there are up to `attempts` rounds. The pause between rounds is random. Its upper
-    bound starts at `base_ms` and doubles with each round, up to `max_ms`. Attempts that fail because there is no leader
-    do not count, so the client waits for an election until the call times out.
+    There are up to `attempts` rounds, and each round tries every node once. The random pause between rounds is at most
+    `base_ms`, a limit that doubles with each round up to `max_ms`. While there is no leader, the client retries until
+    the call times out.
     """
 
     attempts: int = 5
@@ -92,11 +89,10 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
 
 
 def _decided(error: ShoalError) -> bool:
-    """Return whether `error` proves that all earlier attempts of the write have failed for good.
+    """Return whether `error` proves that no earlier attempt of the write can still be applied.
 
-    A version conflict proves this only if the stream is already past the expected version number. Any other
-    expectation, such as NO_STREAM or STREAM_EXISTS, may still be met later. A failed append condition proves nothing,
-    because the events that violate it may be deleted later.
+    A version conflict proves this only if the stream is already past the expected version number. Other expectations,
+    such as NO_STREAM or an append condition, may become true later, for example after a delete.
     """
     if isinstance(error, WrongExpectedVersion):
         return 0 <= error.expected < error.actual

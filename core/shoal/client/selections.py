@@ -22,10 +22,7 @@ BOUNDLESS = Limits(
     query_items=2**31,
     writes_per_append=2**31,
 )
-"""Very generous limits for client-side validation.
-
-The client does not know the node's limits, so it rejects only what it could not send at all.
-"""
+"""The client does not know the node's limits, so it rejects only what it could not send at all."""
 
 
 def stream_path(stream_id: str) -> str:
@@ -41,10 +38,7 @@ def whole(value: Any, pointer: str) -> int:
 
 
 def fits_parameters(selection: EventFilter) -> bool:
-    """Return whether the filter can be sent as URL parameters.
-
-    It cannot if it contains a `Query`, or a type or tag with a comma.
-    """
+    """Return whether the filter fits into URL parameters: it has no `Query`, and no comma in a type or tag."""
     return selection.query is None and not any("," in text for text in (*selection.types, *selection.tags))
 
 

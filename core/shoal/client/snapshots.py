@@ -61,10 +61,7 @@ class RemoteSnapshots(Snapshots):
     async def _one_by_one(
         self, stream_id: str, versions: Sequence[int], consistency: Consistency | None
     ) -> builtins.list[Snapshot]:
-        """Load each snapshot with its own request, skipping any that have been deleted.
-
-        This is used when the snapshots do not fit into one response.
-        """
+        """Load snapshots that are too large for one response with a request each. Deleted snapshots are skipped."""
         found = []
         for version in versions:
             with suppress(NotFound):

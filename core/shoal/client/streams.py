@@ -133,7 +133,7 @@ class RemoteStreams(Streams):
         params = {"hard": "true"} if hard else {}
         if expected_version != ANY_VERSION:
             params["expected_version"] = str(whole(expected_version, "expected_version"))
-        # A retried soft delete could remove newly appended events. A hard delete forbids appends, so it can be retried.
+        # Retrying a soft delete could remove events appended in between. No append can follow a hard delete.
         effect = Effect.KEYED if hard and expected_version == ANY_VERSION else Effect.ONCE
         await self._transport.call(Request("DELETE", stream_path(stream_id), effect, params))
 
@@ -433,18 +433,14 @@ def _deletion(reuse_ids: int | None, pointer: str) -> int | None:
 
 
 def _refers_to_position(condition: Condition | None) -> bool:
-    """Return whether the condition names a position that is valid in only one history of the store.
-
-    Position 0 is valid in every history.
-    """
+    """Return whether the condition names a position above 0, which a restore or recovery may invalidate."""
     return condition is not None and condition.after > 0
 
 
 def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write]) -> AppendedMany:
     """Convert the response to an `AppendedMany`, filling in the position of each stream's last event.
 
-    The node sends these positions only with `skip_known`. Otherwise they can be computed, because all events of an
-    append have consecutive positions.
+    The node sends these positions only with `skip_known`. Otherwise they follow from the event counts.
     """
     position = response.position
     results: list[Appended] = []

@@ -35,10 +35,7 @@ from shoal.types import (
 )
 
 PULL_SLICE_MS = 1_000
-"""The maximum duration of one long poll if there are several nodes.
-
-`pull` splits a longer wait into several requests, so that it notices a failed node early.
-"""
+"""The longest long poll if there are several nodes. Longer waits are split, to notice a failed node early."""
 
 FIRST_KEEP_ALIVE_MS = 1_000
 KEEP_ALIVE_MS = 30_000
@@ -127,10 +124,7 @@ class RemoteSubscriptions(Subscriptions):
     async def _create_or_use(
         self, kind: Any, selector: Any, name: str, start_from: Beginning | int | None, options: dict[str, Any]
     ) -> Subscription:
-        """Create the subscription, like `create`.
-
-        If the token is read-only, return the existing subscription instead, provided that its definition is the same.
-        """
+        """Create the subscription. With a read-only token, return the existing one if its definition is the same."""
         try:
             return await self.create(kind, selector, name, start_from=start_from, **options)
         except Forbidden as error:
@@ -179,8 +173,7 @@ class RemoteSubscriptions(Subscriptions):
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
         except NotFound as error:
-            # If the outcome is unknown, an earlier attempt probably deleted the subscription, and the response was
-            # lost.
+            # An unknown outcome means that an earlier attempt got no response. It probably did the deletion.
             if error.outcome != "unknown":
                 raise
 
@@ -221,10 +214,7 @@ class RemoteSubscriptions(Subscriptions):
                 return events
 
     async def _pull_alone(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
-        """Pull events. If the node is still serving an earlier attempt of this pull, wait and retry once.
-
-        This happens when the earlier attempt lost its connection. The wait lasts until that attempt has expired.
-        """
+        """Pull events. If the node still holds an abandoned attempt of this pull, let it expire and retry once."""
         try:
             return await self._pull(name, fields)
         except AlreadyExists as error:
@@ -354,7 +344,7 @@ def _definition(kind: Any, selector: Any) -> Definition:
 
 
 def _is_place(start: Beginning | int | None) -> bool:
-    """Return whether `start` is a position above 0. Such a position is valid in only one history of the store."""
+    """Return whether `start` is a position above 0, which a restore or recovery may invalidate."""
     return isinstance(start, int) and start > 0
 
 

@@ -42,10 +42,7 @@ class RemoteTail:
         self._lost = False
 
     async def run(self, after: int | None) -> AsyncIterator[Event | CaughtUp]:
-        """Yield the events after position `after`, or only new events if `after` is None.
-
-        CaughtUp is yielded once, when all stored events have been yielded.
-        """
+        """Yield the events after position `after` (None: only new events), and one CaughtUp after the stored ones."""
         if after is None:
             after = await self._head() if self._since is None else 0
         self._position = after

@@ -19,7 +19,7 @@ from shoal.errors import OtherHistory, ShoalError, ShuttingDown, Timeout, TooBus
 from shoal.types import JSON, Consistency
 
 CALLS_AT_ONCE = 100
-"""The maximum number of concurrent calls of one client, not counting tails and calls that wait for events."""
+"""The maximum number of concurrent calls of one client, not counting live reads and long polls."""
 _NODE_FAILURES = (Unreachable, Timeout, ShuttingDown)
 
 
@@ -46,9 +46,8 @@ class Request(NamedTuple):
 
     - `path` is percent-encoded. It is relative to the store's URL, or to the node's URL if `of_node` is set.
     - `wait_ms` is how long the node may wait for events. It is added to the usual timeouts.
-    - `needs_history` makes a write carry the store's history id, as every read does. Set it if the write contains
-      positions or leases, which are valid in only one history.
-    - `history` is a history id that the caller supplies explicitly.
+    - `history` overrides the client's history id, which lets the node reject positions from before a restore.
+    - `needs_history` sends that id with a write. Set it if the write contains positions or leases.
     """
 
     method: str
@@ -72,10 +71,7 @@ class HttpTransport:
         self.options = options
         self.seen_position = 0
         self.history = ""
-        """The store's history id, from the first response.
-
-        Every position that this client tracks is in that history.
-        """
+        """The store's history id, from the first response. A restore or recovery changes the id on the nodes."""
         self.members = MemberDiscovery(
             self.nodes, self._cluster, options.clock.monotonic_ms, tls=all_tls(urls)
         )
@@ -101,10 +97,7 @@ class HttpTransport:
         self.seen_position = max(self.seen_position, position)
 
     async def call(self, request: Request) -> Reply:
-        """Send a request, retrying as far as its `Effect`, the timeout and the retry policy allow.
-
-        Raises ShoalError.
-        """
+        """Send a request, retrying as its `Effect`, the timeout and the retry policy allow. Raises ShoalError."""
         self.members.refresh_if_due()
         path = request.path if request.of_node else f"{self._path}{request.path}"
         reads = request.effect in {Effect.NONE, Effect.LEASED} and not request.of_node
@@ -157,10 +150,7 @@ class HttpTransport:
             self._slots.release()
 
     def _history_of(self, given: str | None) -> str:
-        """Return the history id to send: `given` if set, and otherwise the client's own.
-
-        Raises OtherHistory if both are set and they differ.
-        """
+        """Return the history id to send: `given`, or else `self.history`. Raises OtherHistory if they conflict."""
         if given and self.history not in {"", given}:
             raise OtherHistory(given, self.history)
         return given or self.history
@@ -169,11 +159,7 @@ class HttpTransport:
     async def listen(
         self, node: Endpoint, path: str, params: Mapping[str, str], last_id: str, history: str | None = None
     ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Open a stream of server-sent events from `node`, and yield an iterator over its bytes.
-
-        Raises Timeout if nothing arrives for too long. If the cluster has other nodes, a silent node is also probed
-        with a separate request.
-        """
+        """Yield an iterator over the bytes of an SSE stream from `node`. Raises Timeout if the stream stalls."""
         options = self.options
         self.members.refresh_if_due()
         async with self._exchange.listen(
@@ -223,11 +209,7 @@ class HttpTransport:
         self.saw(int(position) if position.isascii() and position.isdigit() else 0)
 
     def _params(self, request: Request) -> Mapping[str, str]:
-        """Return the request's query parameters.
-
-        With several nodes, a read also includes `wait_for`, so that a lagging node first catches up with
-        `seen_position`.
-        """
+        """Return the query parameters. A read gets `wait_for`, so that a lagging node first reaches `seen_position`."""
         params = request.params
         if request.consistency is not None:
             params = {**params, "consistency": request.consistency}
@@ -244,13 +226,8 @@ class _Attempt(NamedTuple):
 class _Attempts:
     """Runs the attempts of one call, and returns the first successful response.
 
-    If a node has not responded after `attempt_ms`, the request is also sent to another node, unless the request must
-    not be executed twice (see `Effect`).
-
-    - `send` sends the request to a node.
-    - `on_failure` is called when a node fails.
-    - `closed` returns whether the client was closed.
-    - `wait_ms` is how long a node may wait for events. It is added to the usual timeouts.
+    If a node has not responded after `attempt_ms` plus the long-poll time `wait_ms`, the request is also sent to
+    another node, unless its effect is `Effect.ONCE`. `on_failure` is called when a node fails.
     """
 
     def __init__(
@@ -313,10 +290,7 @@ class _Attempts:
         self._open[request] = _Attempt(node, sending)
 
     async def _wait_for_attempt(self) -> asyncio.Future[Reply] | None:
-        """Wait for an attempt to finish and return it, or return None when it is time to try another node too.
-
-        If several attempts have finished, a successful attempt is preferred.
-        """
+        """Return a finished attempt, preferably a successful one, or None when it is time to try another node too."""
         others = len(self._nodes) > len(self._open) and not self._exhausted()
         hedge_after_ms = self._options.attempt_ms + self._wait_ms
         done, _ = await asyncio.wait(

@@ -1,8 +1,7 @@
 """Converts bodies of requests and responses to and from the values in `shoal.types`.
 
-Payloads are kept as bytes. Request payloads are already encoded and validated by the same code as in the store.
-Response payloads are decoded when `Event.data` is used. Binary data is sent as base64 in JSON. The whole body is
-sent as CBOR only if metadata contains binary data. Fields that older nodes omit have defaults here.
+Event payloads pass through as encoded bytes, and binary payloads are sent as base64. A body is JSON, or CBOR if its
+metadata contains binary data. Fields that older nodes omit have defaults here.
 """
 
 from __future__ import annotations
@@ -115,10 +114,7 @@ class AppendedManyResponse(msgspec.Struct):
 
 
 class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_unknown_fields=False):
-    """A subscription as it appears in a response, with its options as top-level fields.
-
-    Unknown fields from later releases are ignored.
-    """
+    """A subscription in a response, with its options as top-level fields. Unknown fields are ignored."""
 
     name: str
     type: SubscriptionType
@@ -237,10 +233,7 @@ def snapshot_body(
 
 
 def plain_body(fields: dict[str, Any]) -> Body:
-    """Encode a JSON body that contains no event payloads, such as a subscription's definition.
-
-    Raises InvalidRequest for values that JSON cannot express.
-    """
+    """Encode a JSON body without event payloads. Raises InvalidRequest for values that JSON cannot express."""
     for name, value in fields.items():
         _, content_type = encode_value(value, BOUNDLESS, f"/{name}")
         if content_type is not None:

@@ -1,11 +1,9 @@
-"""Forms exactly one cluster from empty nodes. This is a state machine that uses no clock, disk or network.
+"""Forms exactly one cluster from empty nodes. This state machine uses no clock, disk or network.
 
-The node with the lowest node id is the initiator. Each node durably promises to join one exact list of members, and
-never promises to join a different list. The cluster starts only when all members of the list have promised. Two
-clusters can therefore never share a node.
+The node with the lowest id, the initiator, proposes a list of members. Each node durably promises to join only that
+list, and the cluster starts when all have promised. Two clusters can therefore never share a node.
 
-Whenever `to_save` is set, the caller must persist it with `save_promise` and then call `saved`. Until then, `ready`
-returns no messages. Lost messages are resent when `deadline_ms` is reached.
+Whenever `to_save` is set, the caller must persist it with `save_promise` and then call `saved`.
 """
 
 from __future__ import annotations
@@ -27,10 +25,7 @@ from shoal.raft.log import Member
 
 ASK_AGAIN_MS: Final = 1000
 STABLE_MS: Final = 3000
-"""How long the set of known nodes must stay unchanged before the initiator asks for promises.
-
-The wait is needed because nodes are discovered one at a time.
-"""
+"""Nodes are discovered one at a time, so the initiator waits until the set has been stable for this long."""
 CANDIDATES_MAX: Final = 64
 OUTBOX_MAX: Final = 256
 
@@ -74,10 +69,7 @@ class Bootstrap:
 
     @property
     def begun(self) -> tuple[Member, ...] | None:
-        """The members of the new cluster, or None until this node has durably recorded that the cluster starts.
-
-        Once the members are available, the caller writes the first configuration into the empty journal.
-        """
+        """The members for the new cluster's first configuration, or None until its start is durably recorded."""
         promise = self._promise
         return promise.members if promise is not None and promise.begun and self.to_save is None else None
 
@@ -148,10 +140,9 @@ class Bootstrap:
             self.deadline_ms = now_ms + STABLE_MS if mine else None
 
     def _ask(self, now_ms: int) -> None:
-        """Send this node's periodic bootstrap messages.
+        """Send the periodic messages. The initiator asks for the promises that are still missing.
 
-        The initiator asks each node that has not promised yet. Any other node resends its own promise, so that a node
-        which has already started the cluster responds with `Begin`.
+        Any other node resends its promise, to which a node that has already started the cluster responds with `Begin`.
         """
         promise = self._promise
         if promise is None or promise.begun:

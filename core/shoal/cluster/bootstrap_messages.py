@@ -1,7 +1,4 @@
-"""The messages that empty nodes exchange to form a new cluster, and the promise that each node saves on disk.
-
-Although the messages come from authenticated peers, `decode` checks all sizes.
-"""
+"""The messages with which empty nodes form a new cluster, and the promise to join it that each node saves."""
 
 from __future__ import annotations
 
@@ -54,10 +51,7 @@ Message = AskGrant | BootstrapGrant | Refuse | Begin
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """The cluster that this node has promised to join; the initiator is the first of `members`.
-
-    A promise is kept until the data directory is wiped.
-    """
+    """The `members` that this node has promised to join, initiator first. Binding until the data is wiped."""
 
     members: tuple[Member, ...]
     begun: bool = False
@@ -123,10 +117,7 @@ def save_promise(data_dir: Path, promise: Promise) -> None:
 
 
 def load_promise(data_dir: Path) -> Promise | None:
-    """Load the promise that was saved before a restart, or return None if there is none.
-
-    Blocks. Raises StorageError if the file is damaged.
-    """
+    """Load the saved promise, or return None if there is none. Blocks. Raises StorageError if it is damaged."""
     path = data_dir / BOOTSTRAP_FILE
     try:
         file = msgspec.json.decode(path.read_bytes(), type=_File)

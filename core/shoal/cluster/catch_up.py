@@ -1,10 +1,7 @@
 """Copies the databases to a node that is too far behind to catch up from the journals (a Raft snapshot).
 
-The receiver requests a copy and reports how much of it has already arrived. The sender keeps at most `AHEAD_CHUNKS`
-chunks in flight, and limits its rate to `RATE_BYTES_S` so that other traffic is not disturbed. A lost chunk ends the
-transfer. The receiver then sends a new request and resumes where it stopped, even after a restart. When the copy is
-complete, the receiving node closes, replaces its databases with the copy (`shoal.storage.transfer.install`), and
-reopens.
+The sender is limited by `AHEAD_CHUNKS` and `RATE_BYTES_S`. An interrupted transfer resumes where it stopped, even after
+a restart. The receiver then closes, installs the copy (`shoal.storage.transfer.install`), and reopens.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
-"""Connects a node to its peers, so that it can be a member of a cluster.
+"""Connects a node (`shoal.node.node`) to the other members of its cluster.
 
-The node itself (`shoal.node.node`) only knows that messages can be sent to peers. This module provides the network, and
-connects only to the members in the cluster's configuration. An empty node either forms a new cluster with other nodes,
-or waits to be added to an existing cluster.
+An empty node either forms a new cluster with other nodes, or waits to be added to an existing cluster.
 """
 
 from __future__ import annotations
@@ -46,10 +44,9 @@ from shoal.store.pipeline.forwarding import Forward, Refused
 
 TICK_S: Final = 1.0
 INTERFACES_S: Final = 3.0
-"""How often this machine's addresses are checked, because DHCP may change them at any time.
+"""How often to check this machine's addresses, which DHCP may change.
 
-An address change breaks connections, which time out after five seconds. This interval is shorter, so the node already
-knows its new address when it reconnects.
+This is below the five-second connection timeout, so the node knows its new address by the time it reconnects.
 """
 DEFAULT_PEER_LISTEN: Final = "0.0.0.0:4590"
 HAND_OVER_S: Final = 2.0
@@ -157,10 +154,7 @@ class ClusterNode:
         )
 
     def _use_identity(self, identity: TlsIdentity) -> None:
-        """Switch to a new key or new certificate authorities.
-
-        The old credentials stay valid until the other members know the new credentials.
-        """
+        """Switch to a new key or new CAs. The old ones stay valid until the other members know the new ones."""
         self.transport.reload(identity)
         self._identity = self.members.identity = identity
 
@@ -389,16 +383,13 @@ class ClusterNode:
             self.transport.probe([a for a in hints if a not in self.members.place.addresses])
 
     async def _follow_interfaces(self, find_addresses: Callable[[], Place]) -> None:
-        """Poll this node's addresses, and announce them whenever they change.
-
-        While the network is down, the previous addresses are kept.
-        """
+        """Poll this node's addresses and announce changes. While the network is down, keep the previous addresses."""
         while True:
             await asyncio.sleep(INTERFACES_S)
             place, before = await asyncio.to_thread(find_addresses), self.members.place
             if place != before and (before.is_local or not place.is_local):
                 _log.info(
-                    "the addresses of this node have changed to %s, from %s",
+                    "the addresses of this node have changed to %s (previously %s)",
                     *map(" ".join, (place.addresses, before.addresses)),
                 )
                 self.members.place = place

@@ -1,8 +1,6 @@
 """Encodes and decodes the messages between the members of a cluster.
 
-Each transport frame carries one message as an opaque byte string, so the transport can limit and decompress frames
-without knowing their content. The byte string is decoded directly into the message type. Bootstrap messages are the
-exception: their byte string is wrapped in a one-item list.
+Each transport frame carries one message as an opaque byte string. A bootstrap message's string is in a one-item list.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """Tracks nodes that share an identity, and members that have moved to different hardware.
 
-Two nodes share an identity if an SD card was cloned, or if two certificates have the same name. Both nodes have a valid
-certificate, so neither can be preferred. The operator is shown the command that gives a clone its own identity.
-
-A member on different hardware waits until an operator accepts the move. Its SD card may be a clone, in which case the
-original board could start again with older data.
+Both cases suggest a cloned SD card, and need an operator. Of two nodes with valid certificates for the same name,
+neither can be preferred. After a move, the original board could start again with older data.
 """
 
 from __future__ import annotations
@@ -16,10 +13,7 @@ from shoal.peers.hello import MOVED, PeerSeen, Refusal
 
 DUPLICATES_MAX: Final = 8
 SILENT_MS: Final = 30_000
-"""A duplicate or waiting node is considered gone after being silent for this long.
-
-A running node that is not connected contacts the other nodes every second or two.
-"""
+"""A duplicate or moved node is forgotten after this long without contact. A running one retries every second or two."""
 
 
 class DuplicateIdentities:
@@ -63,7 +57,7 @@ class HardwareChanges:
         self._waiting: dict[str, tuple[PeerSeen, str, int]] = {}
 
     def refuse(self, seen: PeerSeen, before: Sequence[str]) -> Refusal:
-        """Record that a member is waiting for acceptance, and return the refusal to send to it.
+        """Record that a member awaits approval of its new hardware, and return the refusal to send to it.
 
         `before` lists the member's previous addresses.
         """
@@ -73,16 +67,16 @@ class HardwareChanges:
         return Refusal(MOVED, text)
 
     def discard(self, node_id: str) -> None:
-        """Stop tracking a member that is no longer waiting for acceptance."""
+        """Stop tracking a member that no longer awaits approval of its new hardware."""
         self._waiting.pop(node_id, None)
 
     def find(self, node_id: str) -> PeerSeen | None:
-        """Return the latest hello from a member that is waiting for acceptance, or None if it is not waiting."""
+        """Return the latest handshake of a member that awaits approval of its new hardware, or else None."""
         found = self._recent().get(node_id)
         return None if found is None else found[0]
 
     def conflict(self) -> str:
-        """Return a message for the operator about the first member that awaits acceptance, or "" if none does."""
+        """Return a message for the operator about the first member whose new hardware awaits approval, or ""."""
         return next((text for _, text, _ in self._recent().values()), "")
 
     def _recent(self) -> dict[str, tuple[PeerSeen, str, int]]:
@@ -92,10 +86,7 @@ class HardwareChanges:
 
 
 def hardware_change_message(node_id: str, now: str, before: Sequence[str]) -> str:
-    """Return a message for the operator about a member that has moved to different hardware.
-
-    `now` is the member's current address, and `before` lists its previous addresses.
-    """
+    """Tell the operator that a member has changed hardware. `now` and `before` are its new and old addresses."""
     was = f", and was at {before[0]}" if before and before[0] != now else ""
     return (
         f"{node_id} runs on other hardware than before: it is at {now}{was}. Until you accept that, it neither votes "

@@ -1,8 +1,7 @@
 """Records each member's latest process, to detect a member that starts from an old copy of its SD card.
 
-Every start increments a boot number in the data directory (`next_boot`). If a member connects with a boot number that
-it has used before, its data is an old copy. The member has then lost log entries and votes on which a quorum may have
-depended, so it is excluded from consensus until it has been demoted to a learner.
+Every start increments a boot number in the data directory (`next_boot`). A member that reuses a boot number must
+therefore be running from an old copy. `stale_members` handles such a member.
 """
 
 from __future__ import annotations
@@ -101,10 +100,7 @@ class MemberProcesses:
         return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.life)
 
     def keep(self, node_id: str, incarnation: bytes, instance: ProcessInstance) -> bool:
-        """Record a member's process, and return whether the record changed and must be saved.
-
-        If `instance` reports no hardware digests, the previously recorded digests are kept.
-        """
+        """Record a member's process, and return whether the record changed. Missing hardware digests erase nothing."""
         before, hardware = self._known.get(node_id), instance.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:
             hardware = before.hardware
@@ -120,10 +116,7 @@ class MemberProcesses:
 
 
 def load_record(data_dir: Path) -> StartsRecord:
-    """Load `MEMBER_STARTS_FILE`, or return an empty record if the file is missing or damaged.
-
-    Damage is logged. Blocks.
-    """
+    """Load `MEMBER_STARTS_FILE`, or return an empty record if it is missing or damaged. Logs damage. Blocks."""
     path = data_dir / MEMBER_STARTS_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:

@@ -1,8 +1,7 @@
-"""Tracks the cluster's members and other discovered nodes, and changes the membership.
+"""Tracks the cluster's members and other discovered nodes, and makes one membership change at a time.
 
-A member is identified by its node id and its incarnation, which identifies its data directory. A node with a new data
-directory is therefore not a member: it has to be added again, first as a learner. The leader makes one change at a
-time.
+A member is identified by its node id and its incarnation, the id of its data directory. A node with a new data
+directory must therefore be added again.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ KNOWN_OF_EACH: Final = 3
 POLL_S: Final = 0.01
 """The polling interval during a leadership transfer."""
 SILENT_MS: Final = 30_000
-"""A non-member is considered gone after being silent for this long. A running one connects every few seconds."""
+"""A non-member is forgotten after this long without contact. A running one connects every few seconds."""
 DISCOVERY_TIMEOUT_S: Final = 5.0
 """How long `Membership.add` waits to discover the new node."""
 
@@ -47,10 +46,7 @@ _log = logging.getLogger("shoal.cluster")
 
 
 class Membership:
-    """The cluster's members and the other discovered nodes.
-
-    `place` contains this node's own addresses once the node is listening.
-    """
+    """The cluster's members and the other discovered nodes. `place` holds this node's own addresses."""
 
     def __init__(
         self,
@@ -98,11 +94,11 @@ class Membership:
         return self._driver.core.configuration
 
     def find(self, node_id: str) -> Member | None:
-        """The member with this id, whatever its incarnation."""
+        """Return the member with this node id, even if the node now has a different data directory."""
         return next((m for m in self.configuration.members if m.node_id == node_id), None)
 
     def is_member(self, node_id: str, incarnation: bytes) -> bool:
-        """Whether a node with this incarnation is a member."""
+        """Return whether a member has both this node id and this data directory id (`incarnation`)."""
         member = self.find(node_id)
         return member is not None and member.incarnation == incarnation
 
@@ -117,19 +113,15 @@ class Membership:
         return member is not None and not holds_key(member, key_hash)
 
     def _known(self) -> list[Member]:
-        """Return the members of both the latest and the committed configuration.
-
-        A member that is being removed is thus included, so that it can learn of its own removal.
-        """
+        """Return the members of the latest and the committed configuration, which includes any being removed."""
         log = self._driver.core.log
         return [*log.configuration.members, *log.committed_configuration.members]
 
     def refusal(self, seen: PeerSeen) -> Refusal | None:
         """Return why a node must not connect as a peer, or None if it may connect.
 
-        While this node knows no members, it accepts every node with a certificate from its CA. A member may connect
-        with a newly certified key, after which its old key is refused. A member whose release does not support the
-        cluster's feature level is refused, which can happen if the member was down when the level was raised.
+        Non-members are refused, unless this node knows no members yet. A member is refused if it uses a key that was
+        replaced, or if its release does not support the cluster's feature level.
         """
         log = self._driver.core.log
         node = (seen.hello.node_id, seen.hello.incarnation)
@@ -156,10 +148,9 @@ class Membership:
         return None
 
     def on_hello(self, seen: PeerSeen) -> bool:
-        """Record a node that has connected, and return whether it was recorded.
+        """Record a node that has connected. Return False if its key is retired or too many nodes are known.
 
-        The node is not recorded if too many nodes are known, or if its key is retired and its node id is in use. A
-        removed node whose id is still free can therefore be added again with its old key.
+        A retired key is accepted if no other node uses the node id, so that a removed node can be added again.
         """
         node_id = seen.hello.node_id
         if is_retired(self.configuration, seen.key_hash) and self._has_better_key(node_id):
@@ -195,10 +186,10 @@ class Membership:
             )
 
     def forget_gone(self) -> None:
-        """Forget removed members and long-silent non-members. Any of them that are still running will reconnect."""
+        """Forget removed members, and non-members that have made no contact for `SILENT_MS`."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        # Skip this during bootstrap: nodes then send only one hello, so even a running node looks silent.
+        # Skip this during bootstrap, when each node sends only one hello and would seem to have gone.
         if known:
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}
@@ -213,20 +204,14 @@ class Membership:
         self._former_members = known
 
     def where(self) -> Mapping[str, tuple[str, ...]]:
-        """Return the addresses of the nodes to stay connected to, keyed by node id.
-
-        These nodes are the other members or, while there are no members, the discovered nodes.
-        """
+        """Map each node to stay connected to (the other members, or else the discovered nodes) to its addresses."""
         known = self._known()
         if not known:
             return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
     def _addresses_of(self, member: Member) -> tuple[str, ...]:
-        """Return a member's addresses in the order in which to dial them.
-
-        The address that last worked comes first, then those in the member's hello, then those in the configuration.
-        """
+        """Return a member's addresses in dialling order: the last that worked, then announced, then configured."""
         seen = self.discovered.get(member.node_id)
         now = (
             seen.addresses_to_try if seen is not None and seen.hello.incarnation == member.incarnation else ()
@@ -247,7 +232,7 @@ class Membership:
         return [address for seen in self.discovered.values() for address in seen.hello.known]
 
     def non_members(self) -> list[PeerSeen]:
-        """Return the discovered nodes whose node id and incarnation match no member."""
+        """Return the discovered nodes that are not members, including former members with a new data directory."""
         known = {(member.node_id, member.incarnation) for member in self._known()}
         return [
             seen
@@ -266,10 +251,7 @@ class Membership:
         return self.reachable_voters() - self.configuration.quorum
 
     def running(self) -> list[str]:
-        """Return the voters that have a connection to this node, but that this node cannot connect to.
-
-        The incoming connection proves that such a voter is running.
-        """
+        """Return the voters that this node cannot connect to, although they are running and have connected to it."""
         return [n for n in voters(self.configuration) if not self.alive(n) and self.is_connected_from(n)]
 
     # -- automatic changes -------------------------------------------------------------------------
@@ -300,10 +282,7 @@ class Membership:
         return seen.hello.feature_level if seen is not None and current else 0
 
     def _lacks(self, member: Member) -> int:
-        """Return how many committed entries a member lacks.
-
-        If the member has acknowledged nothing yet, the result always exceeds `CAUGHT_UP_ENTRIES`.
-        """
+        """Return how many committed entries a member lacks. Before its first ack, this exceeds `CAUGHT_UP_ENTRIES`."""
         matched = self._driver.core.followers().get(member.node_id, (0, 0))[0]
         commit = self._driver.commit_index
         return commit - matched if matched > 0 else commit + CAUGHT_UP_ENTRIES + 1
@@ -395,7 +374,7 @@ class Membership:
         return found
 
     async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
-        """Wait for a fresh hello from a node, because its previous hello may predate the wiping of its data."""
+        """Wait for a new hello message from a node, because its data may have been wiped since the last one."""
         node_id = seen.hello.node_id
         self.discovered.pop(node_id, None)
         try:
@@ -449,11 +428,10 @@ class Membership:
     # -- recovery without a quorum ----------------------------------------------------------------
 
     async def recover(self, node_id: str, cluster_id: str) -> None:
-        """Make this node the only voter, keeping its current data, after a majority of the boards was destroyed.
+        """Make this node the only voter, after a majority of the boards was destroyed.
 
-        Events that existed only on the other nodes are lost. Those nodes must never run again with their old data. The
-        operator confirms the recovery by typing this node's `node_id` and `cluster_id`. Raises InvalidRequest, OSError,
-        DiskFull.
+        Events that only the other nodes had are lost, and those nodes must never run again with their old data. As a
+        safeguard, `node_id` and `cluster_id` must name this node. Raises InvalidRequest, OSError, DiskFull.
         """
         own, cluster = self.own_id, self.identity.cluster_id
         if (node_id, cluster_id) != (own, cluster):
@@ -492,7 +470,7 @@ class Membership:
                 pointer="node_id",
             )
         _log.warning(
-            "recovery: %s is the only voter now, from entry %d of term %d on; %s must never run again with their data",
+            "recovery: %s is the only voter now, as of entry %d of term %d; %s must never run again with their data",
             own,
             self._driver.core.log.last_index,
             self._driver.core.log.last_term,
@@ -550,6 +528,6 @@ def check_joining(hello: Hello, member: Member | None, *, alive: bool, level: in
         raise InvalidRequest(
             f"node {node_id!r} contains data, and only an empty node can be added. Stop it, move its data directory "
             "aside, start it with --bootstrap-expect 0, and add it. To keep events that only this node has, stop it "
-            f"and run there: shoal cluster add {node_id} --adopt DATA_DIR",
+            f"and run on it: shoal cluster add {node_id} --adopt DATA_DIR",
             pointer="node_id",
         )

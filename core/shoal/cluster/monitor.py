@@ -1,8 +1,4 @@
-"""Monitors the cluster from one node: reachable members, quorum, removal of this node, and replication lag.
-
-The monitor checks once a second, and reports changes to the log and to telemetry. Its method `obstacle` explains why
-the node cannot serve requests.
-"""
+"""Checks reachable members, quorum, lag and this node's membership. Changes go to the log and to telemetry."""
 
 from __future__ import annotations
 
@@ -68,10 +64,9 @@ class ClusterMonitor:
         self._old_key_at: set[str] = set()
         self._old_release_at: set[str] = set()
         self._was_member = False
-        """Whether this node has been a member at any time since the process started.
+        """Whether this node has been a member since the process started.
 
-        A new node first replays old configurations in which it is not listed. Without this flag, the node would
-        conclude that it has been removed.
+        A new node replays old configurations that do not list it, and must not mistake those for its removal.
         """
         self._logged_removed = False
         self._logged_waiting = ""
@@ -162,7 +157,7 @@ class ClusterMonitor:
             nodes = ",".join(sorted(split))
             _emit(telemetry.CLUSTER_SPLIT_BRAIN_DETECTED, nodes=nodes)
             _log.error(
-                "split brain possible: %s have data of this cluster but are not members of it. If they run as a second "
+                "split brain possible: %s hold this cluster's data but are not members of it. If they run as a second "
                 "cluster, the two clusters will diverge. Stop these nodes and move their data directories aside",
                 nodes,
             )

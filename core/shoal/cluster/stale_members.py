@@ -1,13 +1,10 @@
 """Detects members that start from an old copy of their data, and members that have moved to different hardware.
 
-A member that starts from an old copy of its SD card has lost entries that it acknowledged and votes that it cast. Every
-member records the latest process of each other member, so it can recognise and refuse an older state. The refused
-member then announces in each hello message that it has lost entries. It neither votes nor counts towards a quorum, and
-the leader demotes it to a learner. Once it has received all committed entries, it can become a voter again.
+A member that starts from an old copy of its SD card has lost acknowledged entries and votes. Its peers detect this (see
+`member_starts`). The member then neither votes nor counts towards a quorum, and is a learner until it has caught up.
 
-A member on different hardware waits until an operator accepts the move, which can be done on any node. From then on,
-the member announces the acceptance in each hello. Accepting therefore needs no leader, and members that are down learn
-of the acceptance later.
+A member on different hardware waits until an operator accepts the move on any node. This needs no leader, because the
+member itself announces the acceptance whenever it connects to a peer.
 """
 
 from __future__ import annotations
@@ -56,10 +53,7 @@ GRACE_S: Final = 1.0
 The delay gives any voter time to report that the member has started from an old copy of its data.
 """
 ALIVE_TICKS: Final = 2
-"""How many ticks to wait before concluding that two processes with the same identity are both alive.
-
-The first process counts as alive if it still sends messages this long after the second process connected.
-"""
+"""If a process still sends messages this many ticks after its duplicate connected, both are considered alive."""
 ACCEPT_S: Final = 10.0
 """How long `accept` waits for a member to learn that its move to different hardware was accepted."""
 POLL_S: Final = 0.05
@@ -91,10 +85,7 @@ class StaleMemberDetector:
         self._accepted: tuple[bytes, ...] = ()
         self._reported_by = ""
         self._later_boot: int | None = None
-        """The boot number that a peer reported as proof that this node started from an old copy of its data.
-
-        None if there is no such report, or once the data loss has been recorded.
-        """
+        """The boot number from a peer's report that this node's data is an old copy. None once that is recorded."""
         self._logged_error = ""
         self.instance = ProcessInstance(node.dependencies.entropy(8))
 
@@ -115,10 +106,7 @@ class StaleMemberDetector:
         self.instance = msgspec.structs.replace(self.instance, boot=boot, starts=starts, forgot=forgot)
 
     def _check_hardware(self, serials: Sequence[str]) -> None:
-        """Make this node wait for an operator's approval if its data directory last ran on different hardware.
-
-        Only nodes in a cluster with several members wait.
-        """
+        """If this node has moved to different hardware and is not the only member, make it wait for an operator."""
         own, self._accepted = self._driver.own, self._saved.accepted
         found = digests(serials, own.incarnation)
         self._update_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
@@ -137,8 +125,7 @@ class StaleMemberDetector:
     def objection(self, seen: PeerSeen) -> Refusal | None:
         """Return why a connecting member must be refused for now, or None if it may take part.
 
-        In a cluster with two voters, a member with an old copy of its data is not refused. Both voters acknowledge
-        every committed entry, so the other voter still has all entries.
+        With only two voters, a member with outdated data is not refused: the other voter has every committed entry.
         """
         if not self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             return None
@@ -158,8 +145,7 @@ class StaleMemberDetector:
     def _objection_to_copy(self, seen: PeerSeen) -> Refusal | None:
         """Refuse a process while another process with the same identity is still connected.
 
-        If the first process keeps sending messages, both are alive, so one of them runs from a cloned SD card. If the
-        first process died in a power cut, it is silent and its connections soon time out.
+        If the first process keeps sending, one of the two is a clone. If it has died, its connections soon time out.
         """
         instance, node_id = seen.hello.life, seen.hello.node_id
         other = self._transport.last_contact_of_duplicate(seen)
@@ -205,15 +191,12 @@ class StaleMemberDetector:
         return True
 
     def may_process(self, sender: str, message: Message) -> bool:
-        """Return whether a Raft message may be processed now.
-
-        A message is not processed in these cases:
+        """Return whether a Raft message may be processed now. Each of the following prevents that.
 
         - This node is waiting for an operator to accept its new hardware.
-        - The message is a vote request during the grace period after startup. Such a request is deferred.
-        - This node has lost entries, and the sender runs an earlier release, which would count this node's responses
-          towards a quorum.
-        - The sender has lost entries, and has not been demoted from voter to learner yet.
+        - The message is a vote request within `GRACE_S` of startup. Such a request is deferred.
+        - This node has lost entries, and the sender's release is too old to exclude this node from quorums.
+        - The sender has lost entries, and is still a voter.
         """
         if self.instance.hardware.waits:
             return False
@@ -228,10 +211,7 @@ class StaleMemberDetector:
     # -- this node -------------------------------------------------------------------------------
 
     def refused(self, node_id: str, refusal: Refusal) -> None:
-        """Handle a peer's refusal of a connection from this node.
-
-        A report from one member is enough to conclude that this node has lost entries.
-        """
+        """Handle a peer's refusal of this node. A single member's report that this node lost entries is trusted."""
         if refusal.reason not in {FORGOTTEN, COPIED, MOVED} or not self._is_known(node_id):
             return
         if refusal.reason == MOVED:
@@ -249,10 +229,7 @@ class StaleMemberDetector:
         return self._members.find(node_id) is not None
 
     def _wait(self) -> None:
-        """Start waiting for an operator's acceptance, and tell all peers.
-
-        Called when a peer reports that this node used to run on different hardware.
-        """
+        """Start waiting for an operator to accept this node's move to new hardware, and tell all peers."""
         if not (self.instance.hardware.waits or self.instance.hardware.accepted):
             self._update_hardware(waits=True)
             self._update_vote_eligibility()
@@ -285,7 +262,7 @@ class StaleMemberDetector:
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise Unavailable(
-                f"{node_id} could not be notified within {ACCEPT_S:.0f} s that it is accepted: check that it runs, "
+                f"{node_id} did not confirm the acceptance within {ACCEPT_S:.0f} s: check that it is running, "
                 "and try again"
             ) from None
         finally:
@@ -328,10 +305,7 @@ class StaleMemberDetector:
         self._transport.resend_hello()
 
     def _may_rejoin(self) -> bool:
-        """Return whether this node may clear its data-loss flag.
-
-        It may if it is a non-voter or the only voter, because no quorum then depends on the lost entries.
-        """
+        """Return whether the data-loss flag may be cleared: this node is either a non-voter or the only voter."""
         log, own_id = self._driver.core.log, self._members.own_id
         known = (log.configuration, log.committed_configuration)
         return self._driver.core.is_alone or all(own_id not in voters(each) for each in known)
@@ -344,7 +318,7 @@ class StaleMemberDetector:
             return self._own_hardware_message()
         who = f", as {self._reported_by} reports" if self._reported_by else ""
         return (
-            f"this node lacks entries that it had acknowledged{who}: an old copy of its card was put back. It does "
+            f"this node lacks entries that it had acknowledged{who}: an old copy of its card was restored. It does "
             "not vote until the leader has resent them, which requires a majority of the other nodes to be running"
         )
 
@@ -427,5 +401,5 @@ class StaleMemberDetector:
 
 
 def _key(node: Own | Hello) -> tuple[str, bytes]:
-    """The node id and incarnation, which together identify a node and its data."""
+    """Return the node id and the id of the node's data directory."""
     return node.node_id, node.incarnation

@@ -1,9 +1,7 @@
 """Synchronises the access tokens in `tokens.json` across all nodes of a cluster.
 
-`shoal tokens` edits the file on one node, whether or not that node is running. The node proposes the change to the
-replicated log. Every node then writes the result to its own file and notifies the other nodes. A witness does not apply
-the log, so it obtains the tokens from the leader. HTTP requests are authenticated against the local file only, so
-authentication works without a leader.
+`shoal tokens` edits the file on one node, which proposes the change to the replicated log. Every node then updates its
+own file; a witness gets the tokens from the leader. Authentication reads only the local file, so it needs no leader.
 """
 
 from __future__ import annotations
@@ -35,8 +33,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
     """Announces that the sender's `tokens.json` reflects the log up to entry `index`.
 
-    The field `told` is the log index of the last `TokensReport` that the sender received. Only senders that do not
-    apply the log, such as witnesses, set this field. Other senders set it to None.
+    `told` is the index of the last `TokensReport` that the sender received, or None if it applies the log itself.
     """
 
     index: int
@@ -121,10 +118,7 @@ class TokenSync:
             await self._propose(found, shared)
 
     def _load(self) -> TokenRecord:
-        """Load the record of the tokens that this node has seen. Blocks. Raises ConfigError.
-
-        A new record is created if the file is missing or was written for a different data directory.
-        """
+        """Load the record of seen tokens, or create one if this data directory has none. Blocks. Raises ConfigError."""
         incarnation, data_dir = self._node.driver.own.incarnation.hex(), self._node.config.data_dir
         record = load_record(data_dir)
         if record is None or record.incarnation != incarnation:
@@ -142,10 +136,9 @@ class TokenSync:
         return self._node.driver.core.stateless
 
     async def _agreed(self, index: int) -> SharedTokens:
-        """Return the cluster's tokens.
+        """Return the cluster's tokens. Raises NoLeader, Timeout.
 
-        If the tokens changed after entry `index`, first catch up with the leader. Otherwise, a node that is still
-        replaying the log could return a token that a later entry revokes. Raises NoLeader, Timeout.
+        If they changed after entry `index`, first catch up with the leader, because a later entry may revoke a token.
         """
         if self._stateless:
             return self._from_leader
@@ -205,9 +198,6 @@ class TokenSync:
 
 
 def _remember(held: Sequence[Token] | None, before: TokenRecord) -> Shared:
-    """Record the ids of this node's tokens while the cluster does not share tokens yet.
-
-    The record ensures that a token revoked in that period stays revoked once sharing begins.
-    """
+    """Record this node's token ids before tokens are shared, so that sharing cannot bring back a revoked token."""
     seen = dict.fromkeys((*before.seen, *(token.id for token in held or ())))
     return Shared(None, msgspec.structs.replace(before, seen=tuple(seen)))

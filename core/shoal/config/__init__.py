@@ -1,11 +1,8 @@
-"""Builds the configuration from the command line, environment variables and a TOML file, in this order of precedence.
+"""Builds the configuration from the command line, the environment and a TOML file, in this order of precedence.
 
-`CONFIGURATION` lists all keys, and is the source for the parser, `shoald --help` and the manual. A key `a.b` can be set
-as `b` in the TOML table `[a]`, or as the environment variable `SHOAL_A_B`. A key that defines `option` can also be set
-on the command line.
-
-An empty environment variable counts as not set. An unknown `SHOAL_...` variable causes only a warning, because
-Kubernetes sets such variables automatically for a service named shoal.
+`CONFIGURATION` lists all keys. A key `a.b` is `b` in the TOML table `[a]`, or the variable `SHOAL_A_B`. An empty
+variable counts as not set. An unknown `SHOAL_...` variable causes only a warning, because Kubernetes sets such
+variables for a service named shoal.
 """
 
 from __future__ import annotations
@@ -288,8 +285,7 @@ Values = dict[str, Any]
 def load(argv_values: Mapping[str, Any], environ: Mapping[str, str], toml_text: str | None) -> Config:
     """Build and validate the configuration. Raises ConfigError, which names the invalid key.
 
-    `argv_values` may use dotted keys (`storage.commit_rows`) or nested mappings (`{"storage": {...}}`). Each value is
-    either a string, as in the environment, or already of the right type. None means that the option was not given.
+    `argv_values` may use dotted keys or nested mappings. Its values may be strings or typed, and None means not given.
     """
     table = parse_toml(toml_text)
     tables = table.pop("stores", [])

@@ -19,10 +19,7 @@ _TOML_HINTS: Final = {
 
 
 def parse_toml(toml_text: str | None) -> dict[str, Any]:
-    """Parse the configuration file's text, or return an empty dict if there is no file.
-
-    Raises ConfigError with the location of any syntax error.
-    """
+    """Parse the configuration file's text (None: no file). Raises ConfigError with the location of a syntax error."""
     if toml_text is None:
         return {}
     import tomllib
@@ -36,10 +33,7 @@ def parse_toml(toml_text: str | None) -> dict[str, Any]:
 
 
 def _mistake(toml_text: str, reason: str) -> str:
-    """Describe a TOML syntax error by line, column and reason.
-
-    A hint is added for common mistakes, such as a character that only looks like the expected character.
-    """
+    """Describe a TOML syntax error by line, column and reason, with a hint for common mistakes."""
     cause, _, place = reason.partition(" (at ")
     at = re.match(r"line (\d+), column (\d+)", place)
     if at is None:
@@ -140,10 +134,7 @@ def choice(*choices: str) -> Converter:
 
 
 def several(item: Converter) -> Converter:
-    """Return a converter that applies `item` to each element of a list, or to a single value.
-
-    The word `none` stands for the empty list.
-    """
+    """Return a converter that applies `item` to a single value or to each list element. `none` means no elements."""
 
     def convert(value: Any) -> tuple[Any, ...]:
         values = list(value) if isinstance(value, list | tuple) else [value]

@@ -1,8 +1,7 @@
 """Runs the Raft core: connects it to the journal, the other members and the clock.
 
-The core specifies the work and its order (`shoal.raft.messages.Ready`). The driver performs that work on the event
-loop, except that it writes the journal on another thread. A standalone node uses the same code, as a group of one voter
-that sends no messages.
+The driver performs the work in each `shoal.raft.messages.Ready` on the event loop, but writes the journal on another
+thread. A standalone node uses the same code, as a group of one voter.
 """
 
 from __future__ import annotations
@@ -38,15 +37,9 @@ from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
 
 TURNS_FOR_MORE = 3
-"""How many event loop iterations to wait before announcing a new commit index in a separate message.
-
-If new entries are proposed meanwhile, they carry the commit index and the separate message is not needed.
-"""
+"""How many event loop iterations to wait for new entries that can carry a commit index, before sending it alone."""
 FULL_TRANSFER_INTERVAL_MS = 30_000
-"""The minimum interval between leadership transfers caused by a full disk.
-
-Without it, nodes whose disks are all full would pass the leadership around continuously.
-"""
+"""The minimum interval between leadership transfers due to a full disk, in case every node's disk is full."""
 RETRY_FULL_S = 1.0
 """Pause before a write that failed on a full disk is tried again."""
 SAMPLES: Final = 64
@@ -171,10 +164,7 @@ class RaftDriver:
     # -- messages --------------------------------------------------------------------------------
 
     def receive(self, node_id: str, message: Message) -> None:
-        """Pass a message from an authenticated member to the Raft core.
-
-        The resulting work is performed in one batch per event loop iteration.
-        """
+        """Pass a message from an authenticated member to the Raft core, and schedule the resulting work."""
         if not self.accepts(message):
             return
         try:
@@ -245,10 +235,7 @@ class RaftDriver:
         return chosen
 
     def transfer_if_full(self) -> bool:
-        """Start a leadership transfer because the disk is full, and return whether the transfer started.
-
-        At most one such transfer starts per `FULL_TRANSFER_INTERVAL_MS`.
-        """
+        """Try to transfer leadership because the disk is full, and return whether a transfer started. Rate-limited."""
         now_ms = self._clock.monotonic_ms()
         if now_ms < self._next_full_transfer_ms:
             return False
@@ -294,7 +281,7 @@ class RaftDriver:
     async def become_sole_voter(self, random: RandomSource) -> None:
         """Make this node the only voter, keeping its current log, after the quorum was permanently lost.
 
-        Committed entries that are missing from this log are lost, so a new history begins. Raises OSError, DiskFull.
+        Committed entries that this log lacks are lost, so the history id changes. Raises OSError, DiskFull.
         """
         self._is_replacing_core = True
         before = self.core

@@ -1,4 +1,1 @@
-"""Delivers the notifications of alarms by webhook, MQTT and mail.
-
-`outbox` decides when to retry. Each protocol's module is imported on first use.
-"""
+"""Delivers the notifications of alarms by webhook, MQTT and mail. Each protocol's module is imported on first use."""

@@ -41,10 +41,7 @@ class TooLate(NotDelivered):
 
 
 class Attempt:
-    """Limits the duration of one exchange with a server, and the total size of the server's responses.
-
-    The whole exchange must finish within `at_most_s`.
-    """
+    """Limits one exchange with a server to `at_most_s` seconds and `RESPONSE_BYTES` of responses."""
 
     def __init__(self, at_most_s: float = float("inf")) -> None:
         self._end_s = time.monotonic() + at_most_s
@@ -91,10 +88,7 @@ class _ClosingSocket(ssl.SSLSocket):
 
 
 def verifying_context() -> ssl.SSLContext:
-    """Return a shared TLS context that trusts the system's certificate authorities.
-
-    Blocks while it loads the certificates, which happens on the first call and after the certificate files change.
-    """
+    """Return a shared TLS context that trusts the system's CAs. Blocks if it must load or reload them."""
     paths = ssl.get_default_verify_paths()
     files = [Path(name) for name in (paths.cafile, paths.capath) if name]
     return _load(tuple((file, file.stat().st_mtime_ns) for file in files))

@@ -1,7 +1,6 @@
 """Builds webhook requests. A chat service is recognised by its URL, and is sent a body that it can display.
 
-Some services are recognised by the URL's path alone, and that guess can be wrong. Their body therefore also contains
-all the standard notification fields.
+If only the URL's path identifies the service, the guess may be wrong, so the standard fields are sent as well.
 """
 
 from __future__ import annotations
@@ -17,10 +16,7 @@ import msgspec
 from shoal.alarms.views import Notification
 
 MAX_CHARACTERS: Final = 990
-"""The maximum length of a chat message before escaping.
-
-Discord has the lowest limit, 2,000 characters, and escaping or UTF-16 encoding can double the length.
-"""
+"""The maximum length of a chat message. Escaping or UTF-16 can double it, and Discord allows 2,000 characters."""
 
 _DISCORD_HOST: Final = re.compile(r"(\w+\.)?discord(app)?\.com")
 _DISCORD_PATH: Final = re.compile(r"(/api(/v\d+)?/webhooks/\d+/[\w.-]+)(/slack)?/?")
@@ -80,10 +76,7 @@ def _confirmed(parts: SplitResult) -> str:
 
 
 def _inert_words(text: str) -> list[dict[str, Any]]:
-    """Return Telegram formatting entities that keep words from becoming mentions, commands or links.
-
-    Such words are formatted as code. Telegram measures offsets and lengths in UTF-16 code units.
-    """
+    """Return Telegram entities that format possible mentions, commands and links as code, to disable them."""
     return [
         {"type": "code", "offset": _utf16_units(text[: word.start()]), "length": _utf16_units(word[0])}
         for word in re.finditer(r"\S+", text)

@@ -35,10 +35,9 @@ _CAUSES: Final = {
     rb"gr[ea]ylist": "it delays mail from new senders",
     rb"quota|mailbox (is )?full": "the mailbox is full",
 }
-"""Map patterns in an SMTP error response to an explanation for the user.
+"""Maps patterns in the text of an SMTP error to explanations. The text itself may be secret, and is never shown.
 
-Servers often delay every kind of rejection until the RCPT command, so only the text shows the cause. The text itself is
-never quoted, because it may contain a secret.
+Many servers delay all rejections until the RCPT command, so only the text reveals the cause.
 """
 
 
@@ -57,10 +56,7 @@ class _Responses(io.RawIOBase):
 
 
 class _LimitedSmtp(smtplib.SMTP):
-    """An SMTP client that enforces the time and size limits of an `Attempt`.
-
-    Plain smtplib reads any number of response lines.
-    """
+    """An SMTP client that enforces the time and size limits of an `Attempt`."""
 
     def __init__(self, server: Server, attempt: Attempt, **options: Any) -> None:
         self._attempt = attempt

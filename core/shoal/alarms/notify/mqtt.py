@@ -1,7 +1,4 @@
-"""Publishes a notification to an MQTT broker, as JSON with QoS 1. All calls block.
-
-MQTT 5 is tried first, with a fallback to MQTT 3.1.1.
-"""
+"""Publishes a notification as JSON with QoS 1, using MQTT 5 or else 3.1.1. All calls block."""
 
 from __future__ import annotations
 
@@ -35,10 +32,7 @@ class ConnectionEnded(NotDelivered):
 
 
 class Connection(Client):
-    """An MQTT client that enforces the time and size limits of an `Attempt`.
-
-    Plain paho accepts packets of up to 256 MB.
-    """
+    """An MQTT client that enforces the limits of an `Attempt`. Plain paho accepts packets of up to 256 MB."""
 
     def __init__(self, version: MQTTProtocolVersion, attempt: Attempt) -> None:
         # Brokers must accept client ids of up to 23 letters and digits. The id is random, because a broker disconnects
@@ -54,10 +48,7 @@ class Connection(Client):
         )
 
     def read_until(self, done: Callable[[], bool], hint: str) -> None:
-        """Read packets until `done()` is true.
-
-        Raises NotDelivered. The error message includes `hint` if the connection ends without a reason code.
-        """
+        """Read packets until `done()`. Raises NotDelivered, with `hint` if the broker disconnects without a reason."""
         while not done():
             try:
                 connected = self.loop_read() == MQTTErrorCode.MQTT_ERR_SUCCESS
@@ -118,10 +109,7 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt) -> 
 
 
 def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:
-    """Publish a notification, which counts as delivered once the broker acknowledges it without an error.
-
-    Raises NotDelivered, OSError.
-    """
+    """Publish a notification, and wait for the broker's acknowledgement. Raises NotDelivered, OSError."""
     reasons: list[ReasonCode] = []
     with closing(connect(target.server, attempt)) as connection:
         connection.on_publish = lambda _client, _data, _id, reason, _properties: reasons.append(reason)

@@ -35,10 +35,7 @@ class Source(NamedTuple):
 
 
 class Outbox:
-    """Delivers one alarm's notices to all of its targets.
-
-    The owner runs `run` as a task, and calls `wake` after adding a notice to the alarm's state.
-    """
+    """Delivers one alarm's notices to its targets. Start `run` as a task, and call `wake` after queuing a notice."""
 
     def __init__(self, source: Source) -> None:
         self._source = source
@@ -74,9 +71,8 @@ class Outbox:
 class _TargetQueue:
     """The queue of undelivered notices for one target.
 
-    A refusal such as HTTP 400 may be caused by one notice or by a wrong target URL. To tell the two apart, the queue
-    keeps a refused notice and tries the later notices. The refused notice is dropped only after the target accepts a
-    later notice.
+    A refusal such as HTTP 400 may mean a bad notice or a wrong URL. A refused notice is therefore dropped only after
+    the target has accepted a later notice, which shows that the URL is right.
     """
 
     def __init__(self, source: Source, index: int) -> None:
@@ -155,10 +151,7 @@ class _TargetQueue:
             timer.cancel()
 
     def _remove_finished(self) -> str | None:
-        """Remove the notices at the head of the queue that need no further attempt.
-
-        Returns an error message if a notice was skipped or a recipient was refused, and otherwise None.
-        """
+        """Dequeue the oldest notices that need no retry. Return an error if one was skipped or a recipient refused."""
         loss = None
         for notice in self._waiting():
             outcome = self._outcomes.get(notice.id)

@@ -26,18 +26,12 @@ _CERTIFICATE_HINTS: Final = {
 
 
 async def send(url: str, notification: Notification) -> str | None:
-    """Make one delivery attempt with a short timeout, because a user is waiting for the result.
-
-    Returns None on success, and otherwise the error message.
-    """
+    """Try to deliver once, with a short timeout for a waiting user. Return the error message, or None on success."""
     return (await _try(url, notification, frozenset(), Attempt(at_most_s=2 * attempt.TIMEOUT_S))).error
 
 
 async def deliver(url: str, notification: Notification, reached: frozenset[str]) -> Outcome:
-    """Make one delivery attempt with the protocol's full timeouts.
-
-    `reached` lists the mail recipients to skip, because they have already received the notification.
-    """
+    """Try to deliver once, with the protocol's full timeouts. Mail recipients in `reached` are skipped."""
     return await _try(url, notification, reached, Attempt())
 
 

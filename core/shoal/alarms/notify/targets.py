@@ -89,10 +89,7 @@ def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
 
 
 def hide_secrets(url: str) -> str:
-    """Return a valid target URL with its credentials replaced by `***`.
-
-    A webhook's path and query are hidden too, because they often contain an API key.
-    """
+    """Return a valid target URL with `***` in place of its credentials, and of a webhook's path and query."""
     parts = urlsplit(url)
     _, at, host = parts.netloc.rpartition("@")
     if at:

@@ -36,10 +36,7 @@ _HINTS: Final = {
 async def post(
     target: Webhook, notification: Notification, attempt: Attempt, tls: ssl.SSLContext | None
 ) -> Outcome:
-    """Post the notification once, without reading the response body.
-
-    `tls` may be None for plain HTTP. Raises NotDelivered, OSError.
-    """
+    """Post the notification once. `tls` may be None for plain HTTP. Raises NotDelivered, OSError."""
     request = compose(target.url, notification)
     headers = {
         "Content-Type": JSON,
@@ -101,9 +98,9 @@ def _redirect_hint(url: str, location: str) -> str:
 
 
 def retry_after_s(headers: Mapping[str, str], now_s: float) -> float:
-    """Return the seconds to wait according to the `Retry-After` header, or 0.
+    """Return the seconds that the `Retry-After` header asks to wait, or 0.
 
-    If the header is a date, it is compared with the response's `Date` header, because the board's clock may be wrong.
+    A date is compared with the response's `Date` header, because the board's clock may be wrong.
     """
     value = headers.get("Retry-After", "")
     try:
