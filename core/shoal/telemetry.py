@@ -169,7 +169,7 @@ def enabled(event: EventName) -> bool:
 
 
 def emit(event: EventName, measurements: Values, metadata: Values) -> None:
-    """Call the handlers of an event. A handler that raises an error is detached, and the error is logged.
+    """Call the handlers of `event`. A handler that raises is detached, and its error is logged.
 
     Only KeyboardInterrupt and SystemExit propagate.
     """

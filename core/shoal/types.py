@@ -1,8 +1,4 @@
-"""The values that the API accepts and returns: new events, recorded events, pages and results.
-
-All of them are plain data. Payloads are kept as bytes until `Event.data` is first read, so code that only forwards
-events never decodes them.
-"""
+"""The plain data types that the API accepts and returns. Payloads stay encoded until `Event.data` is first read."""
 
 from __future__ import annotations
 
@@ -36,7 +32,7 @@ by a quorum.
 
 
 class DefaultCount(int):
-    """Marks a read's `count` as the default value, so that the read can warn if that limit cut its result short."""
+    """The type of a read's default `count`. It lets the read warn if the default limit truncated the result."""
 
     __slots__ = ()
 
@@ -84,7 +80,7 @@ NewEventLike = NewEvent | Mapping[str, Any]
 
 
 class _Clocked(msgspec.Struct, kw_only=True):
-    """A base class for the keyword-only fields of `Event`, which must not shift its positional arguments."""
+    """Holds the keyword-only fields of `Event`, so that they do not affect the order of its positional arguments."""
 
     clock_raw: int | None = None
 
@@ -432,7 +428,7 @@ class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, k
 
 
 class CaughtUp(msgspec.Struct, frozen=True):
-    """A marker that a tail yields once, after all previously stored events. `position` is the store's head."""
+    """A marker that a live read (`tail`) yields once it has caught up. `position` is the store's last position."""
 
     position: int
 
@@ -447,19 +443,18 @@ Beginning = Literal["beginning", "end"]
 class SubscriptionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The options that control how a subscription delivers events. Every option can be changed later.
 
-    - `ack_timeout_ms`: how long a consumer may hold an event without settling it or extending its lease. After that,
-      other consumers may get the event.
-    - `max_in_flight`: the maximum number of events that are delivered and not yet settled.
-    - `max_retries`: how often a failed event is retried before it is parked.
-    - `backoff_ms`: the delays before the first, second and later retries. The last delay repeats. If there is none,
-      retries are immediate.
+    - `ack_timeout_ms`: how long a consumer has to respond to an event or extend its lease. After that, other consumers
+      may get the event.
+    - `max_in_flight`: the maximum number of delivered events that await a consumer's response.
+    - `max_retries`: how often a failed event is retried before it is parked as a dead letter.
+    - `backoff_ms`: the delays before successive retries. The last delay repeats. If empty, retries are immediate.
     - `strategy`: whether one consumer gets all events (`single`), consumers take turns (`round_robin`), or each stream
       is assigned to one consumer (`by_stream`).
     - `ordered`: whether the events of each stream must be processed in order, even if one of them fails.
-    - `ack_durability`: with `lazy`, acks are confirmed from memory and stored every `checkpoint_interval_ms`.
+    - `ack_durability`: with `lazy`, an ack returns before it is durable, and is stored every `checkpoint_interval_ms`.
     - `consumer_timeout_ms`: how long a consumer may be inactive before it is removed.
     - `pool_size`: the number of workers in `Consumer.run`.
-    - `retention_hold_max_ms`: how long unsettled events are protected from removal (None: 30 days).
+    - `retention_hold_max_ms`: how long unprocessed events are protected from removal (None: 30 days).
     """
 
     ack_timeout_ms: int = 30_000
@@ -488,12 +483,12 @@ class Subscription(msgspec.Struct, frozen=True):
 
 
 class SubscriptionStats(msgspec.Struct, frozen=True):
-    """The progress of a subscription. An event is settled once it needs no further delivery.
+    """The progress of a subscription.
 
-    - `lag`: the number of matching events that are not settled.
-    - `uncounted`: the events in `lag` that are not yet checked against the selector. Each request checks more of them.
-    - `in_flight`: the number of events that are delivered and not settled.
-    - `waiting`: the number of events that are waiting for their next delivery.
+    - `lag`: the number of matching events that are not yet acknowledged, skipped or parked.
+    - `uncounted`: how many events in `lag` are not yet checked against the selector. Each request checks more of them.
+    - `in_flight`: the number of delivered events that await a consumer's response.
+    - `waiting`: the number of events that are waiting to be delivered again.
     - `delivered`, `redeliveries`: the totals since the node started.
     - `holds_after`: the subscription protects the events after this position from removal. None protects no event.
     """

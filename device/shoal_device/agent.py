@@ -112,11 +112,7 @@ async def _stop_when(stop: asyncio.Event, monitor: Monitor) -> None:
 
 
 async def run_with(main: Coroutine[Any, Any, None], beside: Coroutine[Any, Any, None]) -> None:
-    """Run the coroutine `main` to completion, with the coroutine `beside` in the background.
-
-    The background coroutine is cancelled when `main` ends. If it fails first, `main` is cancelled and the error is
-    raised.
-    """
+    """Await `main` while `beside` runs in the background. If `beside` fails, cancel `main` and raise the error."""
     tasks = asyncio.create_task(main), asyncio.create_task(beside)
     try:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

@@ -1,7 +1,4 @@
-"""Serves the routes of `shoal.http.routes.devices.board_agent`.
-
-Access has been checked before a request arrives here.
-"""
+"""Serves the routes of `shoal.http.routes.devices.board_agent`. Requests are authorised before they arrive here."""
 
 from __future__ import annotations
 
@@ -57,7 +54,7 @@ async def system_status(paths: BoardPaths) -> SystemStatus:
         return msgspec.json.decode(await asyncio.to_thread(paths.status.read_bytes), type=SystemStatus)
     except (OSError, msgspec.DecodeError) as error:
         raise Unavailable(
-            f"the board has not published its status, try again in a moment: {error}"
+            f"the board has not published its status ({error}): try again in a moment"
         ) from error
 
 
@@ -212,8 +209,7 @@ class DeviceApi:
 def _require_same_boot(request: Request, system: SystemStatus) -> None:
     """Raise InvalidRequest if the request's `boot_id` is not that of the current boot.
 
-    A restart request may boot new firmware on trial. A late duplicate of the request would restart the board again and
-    abort that trial.
+    This keeps a late duplicate of a restart request from restarting the board again, in the middle of a firmware trial.
     """
     if request.query.boot_id not in {None, system.boot_id}:
         raise InvalidRequest("the board has restarted meanwhile: see `shoal ota status`", pointer="boot_id")

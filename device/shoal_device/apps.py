@@ -39,7 +39,7 @@ def installed(paths: BoardPaths) -> str | None:
 def install(paths: BoardPaths, archive: Path, sha256: str) -> None:
     """Unpack a ZIP archive, and make it the current program. Raises InvalidRequest, DiskFull."""
     remove_old_versions(paths)
-    # Each installation has a new directory, so that pushing the same program again restarts it.
+    # Always use a new directory. Init restarts the program when its directory changes, even if the files are the same.
     directory = Path(tempfile.mkdtemp(prefix=f"{sha256}-", dir=paths.apps))
     link = paths.apps / "next"
     try:
@@ -105,10 +105,7 @@ def _unpack(file: Path, directory: Path) -> None:
 
 
 def _checked_size(entries: list[ZipInfo]) -> int:
-    """Validate the archive's entries, and return the disk space that they need.
-
-    Links are refused, so that no path can lead out of the target directory.
-    """
+    """Return the disk space that the entries need. Refuses links and paths that could leave the target directory."""
     from zipfile import ZIP_DEFLATED, ZIP_STORED
 
     size = 0
@@ -117,12 +114,12 @@ def _checked_size(entries: list[ZipInfo]) -> int:
         name, parts = entry.filename[:200], entry.filename.removesuffix("/").split("/")
         if {"", ".", ".."} & set(parts) or len(parts) > _MAX_DEPTH:
             raise InvalidRequest(
-                f"{name!r} is not a path inside the program, at most {_MAX_DEPTH} levels deep"
+                f"{name!r} must be a path inside the program, at most {_MAX_DEPTH} levels deep"
             )
         if stat.S_IFMT(entry.external_attr >> 16) not in {0, stat.S_IFREG, stat.S_IFDIR}:
             raise InvalidRequest(f"{name!r} is a link or a special file: send only files and directories")
         if entry.compress_type not in {ZIP_STORED, ZIP_DEFLATED} or entry.header_offset < 0:
-            raise InvalidRequest(f"{name!r} is damaged, or compressed with another method than Deflate")
+            raise InvalidRequest(f"{name!r} is damaged, or uses a compression other than Deflate")
         size += entry.file_size
         created.update("/".join(parts[: depth + 1]) for depth in range(len(parts)))
         if size > UNPACKED_BYTES or len(created) > MAX_ENTRIES:

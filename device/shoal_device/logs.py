@@ -1,7 +1,4 @@
-"""The logs of a board's services, kept on a RAM disk.
-
-Each service has a current and a previous file. When the current file is full, it replaces the previous one.
-"""
+"""The logs of a board's services, on a RAM disk. Each service has a current file and one rotated file."""
 
 from __future__ import annotations
 

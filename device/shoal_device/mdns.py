@@ -1,8 +1,4 @@
-"""Responds to multicast DNS queries (RFC 6762) for the IPv4 addresses of NAME.local.
-
-The zeroconf package is not used because it caches all of the network's services in memory, and only one name is needed
-here.
-"""
+"""A minimal mDNS responder (RFC 6762) for NAME.local. Unlike zeroconf, it keeps no cache of the network's services."""
 
 from __future__ import annotations
 
@@ -34,10 +30,7 @@ def encode_name(node: str) -> bytes:
 
 
 def question_about(name: bytes, packet: bytes) -> bytes | None:
-    """Return the question in `packet` that asks for an address of `name`.
-
-    Returns None if there is no such question or the packet is malformed.
-    """
+    """Return the question in `packet` that asks for an address of `name`, or None if there is no valid one."""
     with suppress(struct.error, IndexError, ValueError):
         _, flags, questions, *_ = _HEADER.unpack_from(packet)
         if flags & 0xF80F:  # a response, or not a standard query

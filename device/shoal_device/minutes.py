@@ -23,10 +23,7 @@ from shoal_device.readings import COUNTERS, GAUGES, LAST_VALUES, MEASURED
 SUMMARISED: Final = "board_minute_summarised"
 MINUTE_US: Final = 60_000_000
 MAX_READINGS: Final = 600
-"""The most readings in one summary: a minute's worth at the shortest interval.
-
-The limit ends a summary even if the clock stands still.
-"""
+"""The most readings in one summary (a minute at the shortest interval), in case the clock stands still."""
 
 Reading = Mapping[str, Any]
 
@@ -63,7 +60,7 @@ class Minutes:
     def _summary(self) -> NewEvent:
         """Build the summary event. If the last reading has an `occurred_at`, the summary copies it.
 
-        Otherwise later corrections of the clock apply to the summary, just as they do to its readings.
+        Otherwise the summary has none either, so that a later correction of the clock applies to both.
         """
         data = {
             "minute_epoch_us": self._minute * MINUTE_US,
@@ -73,10 +70,7 @@ class Minutes:
         return NewEvent(SUMMARISED, data, event_id=self._event_id(), occurred_at=self._occurred_us)
 
     def _event_id(self) -> str:
-        """Return a deterministic UUIDv7 for the summary.
-
-        The timestamp is the minute. The random bits are a hash of the stream id and the first reading's version.
-        """
+        """Return a deterministic UUIDv7, made from the minute, the stream id and the first reading's version."""
         digest = blake2b(f"{self._first} {self._stream_id}".encode(), digest_size=10).digest()
         milliseconds = self._minute * MINUTE_US // 1000 % 2**48
         number = milliseconds << 80 | int.from_bytes(digest)

@@ -1,8 +1,6 @@
 """Takes the board's readings and appends them, retrying until the store acknowledges them.
 
-Two tasks share an `Outbox`. One fills it at fixed intervals, and the other empties it as appends are
-acknowledged. Neither waits for the other, so a restart of the store loses no readings unless the outbox fills
-up.
+One task fills an `Outbox` and another empties it. Sampling thus continues while the store restarts.
 """
 
 from __future__ import annotations
@@ -38,10 +36,7 @@ BACKOFF_FIRST_S = 0.25
 BACKOFF_MAX_S = 10.0
 FINAL_FLUSH_S = 2.0
 RETRY_OCCURRED_AT_MS = 3_600_000
-"""How long to omit `occurred_at` after the store has refused it.
-
-A store refuses the field until an operator activates the feature level that supports it.
-"""
+"""How long to omit `occurred_at` after the store has refused it because its feature level is too low."""
 FIRST_READING_MS = 100
 """The delay before the first reading. It is shorter than an interval, but long enough to measure CPU usage."""
 
@@ -83,8 +78,7 @@ class Dependencies:
 class OccurredAtFallback:
     """Appends events with `occurred_at`, and omits the field while the store does not accept it.
 
-    A batch that was once sent without the field is also retried without it, so that the store detects the
-    duplicate.
+    A batch that was sent without the field is retried without it too, so that the store recognises the duplicate.
     """
 
     def __init__(self, sink: Sink, clock: Clock) -> None:
@@ -155,10 +149,7 @@ class Monitor:
             )
 
     async def _sample(self) -> None:
-        """Take readings at fixed intervals, skipping those missed while the board was suspended.
-
-        The first reading is only the baseline for the counters and does not become an event.
-        """
+        """Take readings at fixed intervals, skipping any missed ones. The first is only a baseline for counters."""
         interval_ms = round(self._settings.interval_s * 1000)
         clock, board = self._dependencies.clock, self._dependencies.board
         before = await board.read()
@@ -174,10 +165,7 @@ class Monitor:
             due_ms += interval_ms * max(1, -(-(now_ms - due_ms) // interval_ms))
 
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:
-        """Queue an event, with `occurred_at` only if the clock is synchronised.
-
-        The store never corrects an explicit `occurred_at`, so a wrong value would be permanent.
-        """
+        """Queue an event. Set `occurred_at` only from a synchronised clock, since the store never corrects it."""
         occurred_at = wall.epoch_us if wall.quality == "ntp" else None
         self._outbox.put(
             NewEvent(event_type, data, event_id=self._dependencies.new_id(), occurred_at=occurred_at)

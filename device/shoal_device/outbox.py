@@ -1,7 +1,6 @@
 """A bounded queue that delivers readings to the store in order and without duplicates.
 
-The store recognises a retried append by its event ids only if the batch is identical. It refuses a mix of old
-and new events as a reuse of ids. A batch that has been sent therefore stays unchanged until the store responds.
+A batch stays unchanged until it is acknowledged, because the store deduplicates a retry only if it is identical.
 """
 
 from __future__ import annotations
@@ -17,8 +16,7 @@ from shoal.types import NewEvent
 class Outbox:
     """A queue of events. When it exceeds `capacity`, the oldest unsent event is dropped.
 
-    The first event after the gap reports how many were dropped, in its field `measurements_dropped`. That field is
-    tagged `$sum`, so aggregation adds it up.
+    The first event after the gap reports the number of dropped events in its field `measurements_dropped`.
     """
 
     def __init__(self, capacity: int, batch_events: int) -> None:

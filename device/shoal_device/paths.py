@@ -38,10 +38,7 @@ class BoardPaths:
         self.notify_socket = self.run / "notify"
         self.agent_socket = self.run / "agent"
         self.reboot_request = self.run / "reboot"
-        """Creating this file makes init reboot the board.
-
-        The content is passed to the firmware as the reboot argument.
-        """
+        """Creating this file makes init reboot the board, with the file's content as the reboot argument."""
 
     def logs(self, service: str) -> tuple[Path, Path]:
         """Return a service's previous and current log file. Both are on a RAM disk, to reduce SD card wear."""

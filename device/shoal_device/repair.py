@@ -87,10 +87,7 @@ class RepairPort:
         self._report(f"{self._reason} The agent listens at {'http' if tls is None else 'https'}://{address}")
 
     def _store_settings(self) -> config.Config:
-        """Load the store's configuration, or return a fallback if it is unusable.
-
-        The fallback listens on all addresses, and uses a certificate from the board's key directory if there is one.
-        """
+        """Load the store's configuration. The fallback listens on all addresses, with the board's certificate."""
         try:
             return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
         except (FileNotFoundError, ConfigError) as error:

@@ -1,7 +1,4 @@
-"""The default retention policy, which keeps the agent's readings from filling the SD card.
-
-The policy is set only once, so users may change or remove it.
-"""
+"""Sets a default retention policy, once, so that readings do not fill the SD card. Users may change or remove it."""
 
 from __future__ import annotations
 
@@ -30,8 +27,8 @@ MARK: Final = "default_retention_bytes"
 class DefaultRetention:
     """Sets the default retention policy, once, for each of `stream_ids` that has no policy yet.
 
-    A marker event in the first stream records that this was done. The marker is read from the stream's aggregated
-    state, so it outlasts the removal of that event.
+    A marker event in the first stream records that this was done. Snapshots of that stream preserve the marker after
+    the event itself is removed.
     """
 
     def __init__(
@@ -49,11 +46,7 @@ class DefaultRetention:
         self._polls_to_wait = 0
 
     async def ensure(self) -> None:
-        """Set the default policy if necessary.
-
-        If the store refuses, the refusal is reported once, and the next attempt is made `POLLS_AFTER_REFUSAL` calls
-        later.
-        """
+        """Set the default policy if necessary. After a refusal, wait `POLLS_AFTER_REFUSAL` calls to try again."""
         self._polls_to_wait -= 1
         if self._done or self._polls_to_wait > 0:
             return
@@ -61,7 +54,7 @@ class DefaultRetention:
         try:
             self._done = await self._set()
         except (Forbidden, InvalidRequest, NotFound) as error:
-            # The token lacks the permission, the node is too old, or its feature level is not confirmed.
+            # The token lacks the permission, or the node's release or feature level is too old for retention.
             self._warn_once(str(error))
 
     async def _set(self) -> bool:

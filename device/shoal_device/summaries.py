@@ -1,7 +1,6 @@
 """Writes each minute's summary to `board-<node>-minutes`, and saves snapshots so that old readings can be removed.
 
-Summaries are computed from the readings in the store, not from the agent's memory. Even after a restart or an outage,
-each minute is therefore summarised exactly once, from all its stored readings.
+Summaries are computed from the stored readings, so a restart of the agent neither skips nor repeats a minute.
 """
 
 from __future__ import annotations
@@ -43,10 +42,7 @@ def minutes_stream(stream_id: str) -> str:
 
 
 class PeriodicSnapshots:
-    """Saves a snapshot of a stream at intervals of `every` events.
-
-    Aggregation starts at the latest snapshot, so the events before it can be removed.
-    """
+    """Saves a snapshot of a stream at intervals of `every` events, so that older events can be removed."""
 
     def __init__(self, store: Store, stream_id: str, every: int) -> None:
         self._store = store
@@ -55,10 +51,7 @@ class PeriodicSnapshots:
         self._last: int | None = None
 
     async def advance(self, version: int) -> None:
-        """Save the snapshots that are due up to `version`. Each is computed from the previous snapshot.
-
-        The due snapshots are skipped if events needed to compute them have been removed (BeginningRemoved).
-        """
+        """Save the snapshots that are due up to `version`. Skip them if the events that they need were removed."""
         if self._last is None:
             self._last = await self._find()
         while version - self._last >= self._every:
@@ -115,12 +108,12 @@ class Summaries:
             try:
                 more = await self.poll()
             except REFUSED as error:
-                self._report(f"minutes are not summarised: {error}")
+                self._report(f"per-minute summaries have stopped: {error}")
                 return
             except ShoalError as error:
                 # Do not report Unavailable here: the task that appends the readings already does.
                 if not (self._failing or isinstance(error, Unavailable)):
-                    self._report(f"minutes will be summarised later: {error}")
+                    self._report(f"per-minute summaries are delayed: {error}")
                     self._failing = True
                 self._reset()
             else:

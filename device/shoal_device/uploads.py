@@ -46,13 +46,10 @@ class Uploads:
             return Upload(partial.stat().st_size if partial.exists() else 0, complete=False)
 
     def write(self, sha256: str, content_range: str, chunk: bytes) -> Upload:
-        """Store a chunk, which may overlap earlier chunks. Raises BodyTooLarge, DiskFull.
-
-        A chunk is ignored if it starts beyond the bytes received so far.
-        """
+        """Store a chunk, unless it would leave a gap. Chunks may overlap. Raises BodyTooLarge, DiskFull."""
         start, total = _parse_range(content_range, len(chunk))
         if total > self._max_bytes:
-            raise BodyTooLarge(f"the file has {total} bytes, and the board takes at most {self._max_bytes}")
+            raise BodyTooLarge(f"the file has {total} bytes, but the board accepts at most {self._max_bytes}")
         _, partial = self._paths(sha256)
         with self._lock:
             before = self.state(sha256)

@@ -27,10 +27,7 @@ else:
 
 
 def run() -> None:
-    """Run the device until its next reset or deep sleep.
-
-    On a computer there is no reset, so the function returns and the process must be started again.
-    """
+    """Run the device until its next reset or deep sleep. On a computer, return instead of resetting."""
     supervisor = Supervisor()
     try:
         sleep_s = asyncio.run(supervisor.run())
@@ -110,7 +107,7 @@ class Supervisor:
             sys.print_exception(error, file)  # type: ignore[attr-defined]
         text = file.getvalue()
         print(text)  # noqa: T201
-        # Report the longest tail of the traceback that fits into an event. One escaped character can take 12 bytes.
+        # Report as much of the traceback's end as fits into an event. One escaped character can take 12 bytes.
         for size in (800, 400, 70):
             try:
                 device.emit(
@@ -121,7 +118,7 @@ class Supervisor:
             return
 
     def deadline(self, key: str, seconds: int) -> int:
-        """Return a deadline on the device's clock: now plus the seconds in boot setting `key` (default: `seconds`)."""
+        """Return the clock's time plus the seconds in the boot setting `key`, which defaults to `seconds`."""
         return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(key, seconds))
 
     async def watch(self) -> float:
@@ -158,10 +155,7 @@ class Supervisor:
             await asyncio.sleep(0.5)
 
     async def update(self, *, alone: bool) -> bool:
-        """Install the release that a node has offered, if any. Returns True if it is ready for a trial boot.
-
-        `alone` means that the application is not loaded.
-        """
+        """Install any offered release, and return True on success. `alone` means that no application is loaded."""
         device, state = self.device, self.state
         version = device.offer
         if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:

@@ -34,10 +34,7 @@ class Client:
         self.lock = asyncio.Lock()
 
     async def attempt(self, work: "Callable[..., Awaitable[Any]]", *arguments: object) -> "Any":
-        """Try `work` on each node in turn, and return the first successful result.
-
-        If every node fails, return None and put the reason in `self.error`.
-        """
+        """Try `work` on each node, and return the first result. If all fail, set `self.error` and return None."""
         config, connection = self.config, self.connection
         await self.lock.acquire()  # `async with` would compile to much more bytecode
         try:
@@ -67,7 +64,8 @@ class Client:
                     if not self.retry_s:  # do not replace a node's refusal with another node's timeout
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
-                    if index or self.retry_s:  # if only the idle connection failed, its node may be retried
+                    # An idle connection may just have gone stale, so its failure does not rule out its node.
+                    if index or self.retry_s:
                         tried.append(url)
                 else:
                     self.error = None
@@ -82,8 +80,7 @@ class Client:
         """Send the records that are in the log now. Does not wait for records that are added meanwhile."""
         log = self.log
         last = log.last
-        # Send `hello` if the connection is new, the node's last acknowledgement is unknown, or the log has no unsent
-        # records.
+        # Send `hello` on a new connection, if the acknowledged position is unknown, or if there is nothing to send.
         if not self.connection.writer or log.mark in (0, last):
             await self.exchange("hello")
         setbacks = 0
@@ -93,16 +90,14 @@ class Client:
                 break
             await self.exchange("events", struct.pack("<IHI", first, count, previous), data)
             if log.mark < first:
-                setbacks += 1  # a diverged log restarts under a new id, so allow one setback
+                # Allow one batch without progress, which happens when the log has diverged and takes a new id.
+                setbacks += 1
                 if setbacks > 1:
                     raise OSError("batch not stored")
         return True
 
     async def fetch(self, version: int, name: str, offset: int) -> bytes:
-        """Download up to 1024 bytes of a release's file from `offset`. Returns b"" at the end of the file.
-
-        Raises OSError if no node serves the request.
-        """
+        """Download up to 1024 bytes of a release's file from `offset`, or b"" at its end. Raises OSError."""
         data: bytes | None = await self.attempt(
             self.exchange, "file", struct.pack("<II", version, offset), name.encode()
         )
@@ -111,10 +106,7 @@ class Client:
         return data
 
     async def exchange(self, name: str, *parts: bytes | memoryview) -> bytes:
-        """Send one signed request, and process the response.
-
-        The response starts with the node's acknowledgement and timestamp. Returns the payload that follows them.
-        """
+        """Send a signed request, process the response's acknowledgement and timestamp, and return its payload."""
         config, log, clock = self.config, self.log, self.clock
         key = bytes.fromhex(config["key"])
         path = "/d/v1/%s/%s/%s" % (config["name"], log.id.hex(), name)
@@ -142,10 +134,9 @@ class Client:
         return extra
 
     def save(self, name: str, value: str) -> None:
-        """Change a setting, first on flash and then in memory.
+        """Change a setting, first on flash and then in memory. If the write fails, the old value stays in use.
 
-        If the write fails, the old value stays in use. That is safe even for a rotated key, since the node still
-        accepts the old key.
+        That is safe even for a rotated key, since the node still accepts the old key.
         """
         if self.config.get(name) != value:
             try:

@@ -34,16 +34,13 @@ class Clock:
         # 32-bit ports wrap at 2**30 ticks. Other ports wrap at a multiple of that, so this mask suits them all.
         self._ms += (ticks - self._ticks) & 0x3FFFFFFF
         self._ticks = ticks
-        if self.memory:  # save the count on every call, because NTP may change the RTC at any time
+        # Save the offset from the RTC on every call, because NTP may change the RTC at any time.
+        if self.memory:
             self.memory(struct.pack("<4s4sqq", b"EVC1", self.id, self._ms - _rtc_ms(), self.offset_ms))
         return self._ms
 
     def stamp(self) -> tuple[int, int]:
-        """Return the best available timestamp as (quality, milliseconds).
-
-        Quality 1 is time learnt from a node, and 2 is time from an RTC that has been set. Quality 0 is just the value
-        of `now()`.
-        """
+        """Return (quality, milliseconds). Quality is 1 for time from a node, 2 for the RTC, and 0 for `now()`."""
         now, rtc_ms = self.now(), _rtc_ms()
         if self.offset_ms:
             return 1, now + self.offset_ms

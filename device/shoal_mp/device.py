@@ -19,7 +19,7 @@ class Device(Client):
         self._wake = asyncio.Event()
         clock = self.clock
         if not clock.woke:
-            # The random bytes make this log's CRC chain differ from the chain of any clone of this flash.
+            # The random bytes make the logs of two devices diverge even if their flash was cloned.
             boot = {"reset_cause": clock.reset_cause, "version": version, "random": os.urandom(6).hex()}
             self.emit("device.booted", boot, urgent=True)
 
@@ -40,10 +40,7 @@ class Device(Client):
         return True
 
     def sync(self) -> bool:
-        """Write the buffered events to flash.
-
-        Returns False if some were lost. A later `device.dropped` event reports the loss.
-        """
+        """Write the buffered events to flash. If some are lost, return False and report them in `device.dropped`."""
         log = self.log
         self.clock.now()  # tracks the wraparound of the ticks, and prepares for deep sleep
         lost = len(self._unsynced) - log.append(self._unsynced)

@@ -46,10 +46,7 @@ def _decode(value: int) -> tuple[int, ...]:
 
 
 async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
-    """Return whether `signature` of `message` is valid for the public `key`.
-
-    This takes seconds on a board, so it yields to other tasks regularly.
-    """
+    """Return whether `signature` of `message` is valid for `key`. Takes seconds on a board, so it yields often."""
     negated_key = _decode(_number(key) ^ 1 << 255)
     s = _number(signature[32:])
     if len(key) != 32 or len(signature) != 64 or not negated_key or s >= _ORDER:
@@ -70,10 +67,7 @@ async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
 
 
 def _root_bits(value: int, degree: int) -> int:
-    """Return the first 64 fractional bits of the `degree`-th root of `value`, using Newton's method.
-
-    The root must be less than 8.
-    """
+    """Return the first 64 fractional bits of the `degree`-th root of `value`. The root must be less than 8."""
     root = 8 << 64
     while True:
         closer = ((degree - 1) * root + (value << 64 * degree) // root ** (degree - 1)) // degree
@@ -92,10 +86,7 @@ def _rotations(value: int, *distances: int) -> int:
 
 
 async def sha512(message: bytes) -> bytes:
-    """Compute SHA-512 (FIPS 180-4), which MicroPython lacks.
-
-    This may take seconds on a board, so it yields to other tasks regularly.
-    """
+    """Compute SHA-512 (FIPS 180-4), which MicroPython lacks. May take seconds on a board, so it yields often."""
     # The constants are computed because a table would be larger than this code.
     state: list[int] = []
     constants = b""

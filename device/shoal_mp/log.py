@@ -40,9 +40,9 @@ def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, in
             intact_end = end
             yield seq, previous, crc, start, end
         elif start == intact_end:
-            # This record is damaged, so search every offset for the next one. The next CRC is chained to the damaged
-            # record's CRC, so try both its stored and its recomputed value. The search is slow: after one failure, the
-            # scan only follows the stored lengths until it reaches an intact record.
+            # This record is damaged, so try every offset for the next record. Its CRC depends on this record's CRC, so
+            # try both the stored and the recomputed value. To save time, only the first of consecutive damaged records
+            # gets this search.
             computed = _chain(previous, seq, b"")
             for candidate in range(start + 7, start + 1031):
                 computed = crc32(data[candidate - 1 : candidate], computed)
@@ -83,17 +83,15 @@ class Log:
             self.last = first - 1
             for record in _scan(data, first, first + 4096):
                 self.last, _, self.crc, _, self._size = record
-            # Skip as many record numbers as a damaged tail could contain, at 7 bytes per record, so that no number is
-            # reused and the node sees the loss as a gap. An empty segment is never written, so no data means a failed
-            # read: assume that the segment was full.
+            # Damaged bytes at the end may have held records, of 7 bytes or more each. Skip their numbers, so that none
+            # is reused. Segments are never empty, so no data means a failed read: assume a full segment.
             self.last += ((len(data) or 4096) - self._size + 6) // 7
         self._saved = state = bytes(self._load("id"))
         if state[20:] != pack("<I", crc32(state[:20])):
-            # The saved log id is lost or missing, so create one. Existing records may have been sent under the old id.
-            # A non-zero parent id, even a random one, makes the node check them for duplicates.
+            # There is no valid saved log id, so create one. Existing records may have been sent under an earlier id, so
+            # also set a random parent id, which makes the node check them for duplicates.
             state = os.urandom(16 if self.last else 8) + bytes(12)
-        # `dropped` counts unreported events that were lost before they got a record number. The node detects and
-        # reports the loss of numbered records.
+        # `dropped` counts the events that were lost before they got a record number, and are not yet reported.
         self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
 
     def append(self, payloads: list[bytes]) -> int:
@@ -128,8 +126,7 @@ class Log:
     def batch(self) -> tuple[int, int, int, memoryview]:
         """Return the next run of unacknowledged records as (first number, count, previous CRC, bytes).
 
-        The bytes stay valid until the next call of `batch` or `acknowledge`, even if records are appended or dropped
-        meanwhile.
+        The bytes stay valid until the next call of `batch` or `acknowledge`.
         """
         first, count, chain, begin, stop = self.last + 1, 0, 0, 0, 0
         for segment in self.read(self.mark + 1):
@@ -147,8 +144,7 @@ class Log:
     def acknowledge(self, mark: int, crc: int) -> None:
         """Process a node's acknowledgement of the records up to number `mark`, and delete the covered segments.
 
-        If `mark` and `crc` do not match the local records, nothing is deleted: the log has diverged from the node's
-        copy, and gets a new id.
+        If `mark` and `crc` match no local record, the log has diverged. It then keeps its records and gets a new id.
         """
         if not self._agrees(mark, crc):
             self.id, self.parent, self.mark = os.urandom(8), self.id, 0
@@ -163,10 +159,7 @@ class Log:
             self.error = error
 
     def read(self, seq: int) -> "Iterator[Iterator[tuple[int, int, int, int, int]]]":
-        """Yield a `_scan` iterator for each segment, starting with the segment that contains record `seq`.
-
-        Each segment is loaded into `buffer`.
-        """
+        """Load each segment into `buffer` in turn, from the one with record `seq`, and yield its `_scan`."""
         for first, stop in zip(self._firsts, self._firsts[1:] + [self.last + 1]):
             if seq < stop:
                 yield _scan(self._load(first), first, stop)

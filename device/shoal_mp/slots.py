@@ -43,10 +43,7 @@ def save(state: "State", **changes: object) -> None:
 
 
 def start(*, hung: bool) -> "State":
-    """Load the state at boot, and count this boot if a version is on trial.
-
-    `hung` means that the watchdog caused the last reset.
-    """
+    """Load the state at boot, and count the boot if a version is on trial. `hung` is true after a watchdog reset."""
     state = decode()
     try:
         state = decode(files.retry(files.read, STATE_FILE))
@@ -59,7 +56,7 @@ def start(*, hung: bool) -> "State":
             )
         elif state.get("update_first"):  # the flag applies to this start only
             save(state.copy(), update_first=False)
-        # Brown-outs and wake-ups are not failures, but the number of starts is limited so that every trial ends.
+        # A brown-out or a wake-up does not count as a failure. Limit the starts too, so that every trial ends.
         version = state["trial"]
         if version and state["starts"] >= 30:
             reject(state, version, "unconfirmed")

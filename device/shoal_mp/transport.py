@@ -11,10 +11,7 @@ if False:  # for the type checker: MicroPython has no such module
 
 
 def mac(key: bytes, *parts: bytes | memoryview) -> bytes:
-    """Return the HMAC-SHA256 (RFC 2104) of the concatenated `parts`. `key` may be at most 64 bytes long.
-
-    MicroPython has no `hmac` module.
-    """
+    """Return the HMAC-SHA256 (RFC 2104) of the concatenated `parts`. `key` may be at most 64 bytes long."""
     for pad in (0x36, 0x5C):
         state = sha256(bytes(byte ^ pad for byte in key + bytes(64 - len(key))))
         for part in parts:
@@ -77,8 +74,7 @@ class Connection:
         self.reader, self.writer = await asyncio.open_connection(
             host, int(port or (443 if context else 80)), ssl=context
         )
-        # Set TCP_NODELAY, which only CPython does by default. Its value depends on the MicroPython port. The unix port
-        # does not define the constant, and uses 1.
+        # MicroPython does not set TCP_NODELAY by default. Its unix port lacks the constant, whose value there is 1.
         if hasattr(self.writer, "s") and not context:
             self.writer.s.setsockopt(6, getattr(socket, "TCP_NODELAY", 1), 1)
 
@@ -90,10 +86,7 @@ class Connection:
         return data + more
 
     def close(self) -> None:
-        """Close the socket at once.
-
-        The stream's `close` is not used: it does nothing on MicroPython, and waits for the peer on CPython.
-        """
+        """Close the socket directly. The stream's `close` does nothing on MicroPython, and waits on CPython."""
         writer, self.writer = self.writer, None
         if hasattr(writer, "s"):
             writer.s.close()

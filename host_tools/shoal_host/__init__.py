@@ -1,4 +1,1 @@
-"""The `shoal` command and the tools behind it, which run on a developer's machine.
-
-Commands are in `commands`, and their logic is in the other sub-packages.
-"""
+"""The `shoal` command, for a developer's machine. `commands` defines it, and the other packages hold its logic."""

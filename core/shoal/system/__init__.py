@@ -1,4 +1,1 @@
-"""Helpers for the operating system and the hardware: files, sockets, memory, threads and standard output.
-
-Nothing here depends on events or stores.
-"""
+"""Operating system and hardware helpers that do not depend on events or stores."""

@@ -18,10 +18,7 @@ class Memory(NamedTuple):
 
 
 def limit_memory(machine: Memory, root: Path = Path("/")) -> Memory:
-    """Return the machine's total and available memory, capped by the cgroup limits.
-
-    Inactive file cache counts as available.
-    """
+    """Return `machine` capped by the cgroup memory limits. Inactive file cache counts as available memory."""
     total, available = machine
     for group in _groups(root, "memory"):
         limits = [_number(group / name) for name in ("memory.max", "memory.high", "memory.limit_in_bytes")]

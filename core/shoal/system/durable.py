@@ -20,10 +20,7 @@ _lenient: Final = ContextVar("lenient", default=False)
 
 @contextmanager
 def allowing_shares() -> Iterator[None]:
-    """Within this block, tolerate file systems that cannot sync a directory, such as network shares.
-
-    Use this only for a user's files, never for a node's data.
-    """
+    """Ignore unsupported directory syncs, as on network shares, in this block. Never use it for a node's data."""
     token = _lenient.set(True)
     try:
         yield

@@ -23,8 +23,7 @@ _LOCAL_BIT: Final = 0x02
 def read_serials(root: Path = Path("/")) -> tuple[str, ...]:
     """Return the board's serial number or the PC's UUID, and the MAC addresses of the built-in interfaces.
 
-    A machine counts as unchanged as long as any one of these values matches. A network card can therefore be replaced
-    if the machine has another identifier.
+    One matching value is enough to recognise the machine later, even if its network card was replaced.
     """
     if _is_container(root):
         return ()
@@ -34,10 +33,7 @@ def read_serials(root: Path = Path("/")) -> tuple[str, ...]:
 
 
 def digests(serials: Sequence[str], key: bytes) -> tuple[bytes, ...]:
-    """Return keyed hashes of `serials`, which are sent to peers in place of the serial numbers.
-
-    Two hashes are comparable only if they were made with the same `key`.
-    """
+    """Return hashes of `serials`, keyed with `key`. Peers are sent these hashes instead of the serial numbers."""
     return tuple(
         hashlib.blake2b(serial.encode(), key=key, digest_size=DIGEST_BYTES).digest() for serial in serials
     )
@@ -53,10 +49,10 @@ def _is_container(root: Path) -> bool:
 
 
 def _permanent_addresses(root: Path) -> list[str]:
-    """Return the factory MAC addresses of the built-in interfaces, leaving out virtual and USB ones.
+    """Return the factory MAC addresses of the built-in (not virtual or USB) interfaces.
 
-    Returns an empty list if any built-in interface does not use its factory address, as is common with Wi-Fi. The
-    remaining addresses could belong to a dock that many laptops share, so they do not identify the machine.
+    Returns none if any of these interfaces uses a changed address, as laptops often do for Wi-Fi. The only factory
+    address left could then be that of a dock that many laptops share.
     """
     try:
         devices = [(each, each / "device") for each in (root / "sys/class/net").iterdir()]

@@ -1,8 +1,7 @@
-"""Keeps the C heap small enough for a small board. Has no effect on systems without glibc (musl, macOS).
+"""Limits the growth of the C heap. Has no effect on systems without glibc (musl, macOS).
 
-Responses of many megabytes fragment the heap. By default, glibc keeps the freed memory and allocates ever larger blocks
-from the heap. This module makes glibc use a separate mmap for each large block. It also returns unused pages to the
-system a few seconds after the last large response.
+Large responses fragment the heap, and by default glibc keeps the freed memory. This module makes glibc mmap each large
+block separately, and release unused pages a few seconds after the last large response.
 """
 
 from __future__ import annotations
@@ -27,10 +26,7 @@ _M_MMAP_THRESHOLD: Final = -3
 
 
 def limit_heap() -> None:
-    """Make malloc use mmap for large blocks and share arenas among threads.
-
-    The settings are process-wide, so call this only in a process that shoal owns.
-    """
+    """Make malloc mmap large blocks and share arenas. This is process-wide, so call it only in shoal's programs."""
     set_option = _glibc_function("mallopt")
     if set_option is not None:
         set_option(_M_MMAP_THRESHOLD, _MAP_BYTES)

@@ -1,7 +1,4 @@
-"""Binds listening sockets, even to an address that no interface has yet.
-
-DHCP and Wi-Fi may come up only after the node has started.
-"""
+"""Binds listening sockets, even to an IP address that is not assigned yet because DHCP or Wi-Fi is still starting."""
 
 from __future__ import annotations
 

@@ -17,10 +17,7 @@ PAUSE_S_MAX: Final = 86_400.0
 QUIET_S: Final = 600.0
 """A message that has not occurred for this long counts as new."""
 CALM_S: Final = 60.0
-"""Once a message has stopped repeating for this long, its last suppressed occurrence is logged.
-
-The log thus shows the final state after flapping.
-"""
+"""After this long without a repeat, the last suppressed message is logged, so that the log shows the final state."""
 REMEMBERED_MAX: Final = 512
 
 _NUMBERS: Final = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
@@ -48,10 +45,9 @@ class LogRateLimiter(Generic[T]):
         self._repeats: OrderedDict[str, _Repeats[T]] = OrderedDict()
 
     def count(self, line: str, record: T) -> int | None:
-        """Register one occurrence of the message `line`. Returns None if the occurrence should be suppressed.
+        """Count an occurrence of the message `line`, and return None if it should be suppressed.
 
-        Otherwise returns the number of repeats suppressed since the message was last logged. The latest suppressed
-        `record` is saved for `calm`.
+        Otherwise return how many repeats were suppressed since it was last logged. `record` is kept for `calm`.
         """
         now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
         repeats = self._repeats.pop(kind, None)
@@ -79,8 +75,7 @@ class LogRateLimiter(Generic[T]):
     def calm(self) -> list[tuple[T, int]]:
         """Return the suppressed messages that have not recurred for `CALM_S`.
 
-        Each item is a pair: the message's last suppressed record, and how many repeats were suppressed before that
-        record.
+        Each item is the message's last suppressed record, and the number of repeats suppressed before it.
         """
         found = []
         for repeats in self._repeats.values():

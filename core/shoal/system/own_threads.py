@@ -1,4 +1,4 @@
-"""Records which event loop each thread serves. A thread that waits for the loop it serves may deadlock."""
+"""Records which event loop each thread works for, to detect a thread that would deadlock by waiting for that loop."""
 
 from __future__ import annotations
 

@@ -20,10 +20,7 @@ UNSUPPORTED: Final = frozenset({errno.EPERM, errno.EACCES, errno.EINVAL, errno.E
 
 @contextmanager
 def if_supported() -> Iterator[None]:
-    """Suppress the errors that mean that owners or permissions cannot be changed here.
-
-    Some file systems have neither, and root in a container may lack the right to change them.
-    """
+    """Ignore the errors raised if the file system or container does not allow changing owners or permissions."""
     try:
         yield
     except OSError as error:
@@ -64,10 +61,7 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
 
 
 def prepare_file(path: Path) -> None:
-    """When run as root, create `path` empty and give it to the owner of its directory.
-
-    Call this before a library opens the file, because the library would create it with root as the owner.
-    """
+    """If running as root, create `path` for its directory's owner, before a library can create it owned by root."""
     if os.geteuid() != 0:
         return
     with suppress(FileExistsError):

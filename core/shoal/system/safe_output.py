@@ -1,8 +1,4 @@
-"""Writes to stdout and stderr without letting a failed or stalled reader crash or block the process.
-
-A terminal may be closed, a disk may be full, and a pipe's reader may have exited or stalled. The output is then
-dropped, and the process continues.
-"""
+"""Writes to stdout and stderr without crashing or hanging. Output to a closed, full or stalled stream is dropped."""
 
 from __future__ import annotations
 
@@ -58,10 +54,7 @@ def print_ready(line: str) -> None:
 
 
 def forget_unprinted() -> None:
-    """Flush stdout and stderr, and discard what cannot be written. Call this just before exiting.
-
-    Otherwise Python's own flush at exit would fail and change the exit code.
-    """
+    """Flush stdout and stderr before exit, dropping what cannot be written, so that the exit code is unaffected."""
     for stream in (sys.stdout, sys.stderr):
         try:
             if stream is not None:
@@ -73,9 +66,9 @@ def forget_unprinted() -> None:
 
 
 class LogFiles:
-    """Remembers the paths of the files to which stdout and stderr are redirected, so as to reopen them.
+    """Reopens the files to which stdout and stderr are redirected, for log rotation.
 
-    The constructor also puts the files in append mode, so that lines go to the end even after a file is truncated.
+    The constructor puts the files in append mode, so that lines go to the end even after a file is truncated.
     """
 
     def __init__(self) -> None:
@@ -90,10 +83,7 @@ class LogFiles:
                     fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | os.O_APPEND)
 
     def reopen(self) -> str:
-        """Reopen each file by its path, creating a new file if the old one was moved away.
-
-        Returns an error message, or "" on success. Blocks.
-        """
+        """Reopen each file by its path, creating it if needed. Blocks. Returns an error message, or "" on success."""
         problem = ""
         for descriptor, path in self._paths.items():
             try:

@@ -38,10 +38,7 @@ def beginning_of_text(beginning: bytes) -> bytes:
 
 
 def without_mark(beginning: bytes) -> bytes:
-    """Strip a UTF-8 byte-order mark from the first bytes of a file, which may be binary.
-
-    Raises ValueError for a UTF-16 or UTF-32 mark.
-    """
+    """Strip a UTF-8 byte-order mark from a file's first bytes. Raises ValueError for a UTF-16 or UTF-32 mark."""
     for mark, encoding in _OTHER_MARKS.items():
         if beginning.startswith(mark):
             raise ValueError(f"line 1 is {encoding}: save the file as UTF-8")
@@ -57,10 +54,7 @@ def not_utf8(error: UnicodeDecodeError) -> str:
 
 
 def foreign_character(character: str) -> str:
-    """Return a hint that names a non-ASCII character, which may be invisible or look like another.
-
-    Returns "" for an ASCII character.
-    """
+    """Return a hint that names a non-ASCII character, which may be invisible or a lookalike. Return "" for ASCII."""
     if character.isascii():
         return ""
     name = unicodedata.name(character, "a character without a name").lower().replace("_", " ")

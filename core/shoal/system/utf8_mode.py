@@ -11,9 +11,7 @@ _VARIABLE = "PYTHONUTF8"
 def use_utf8() -> None:
     """Re-execute this process in Python's UTF-8 mode if the locale has another encoding. Call this first.
 
-    Otherwise file names, arguments, environment variables, the console and logs would use the locale's encoding. In an
-    ASCII locale, `/srv/küche` cannot be opened, and in a Latin-1 locale the name refers to a different directory. The
-    process keeps its PID and its open files.
+    Otherwise a non-ASCII path such as `/srv/küche` could fail to open, or refer to a different directory.
     """
     if sys.getfilesystemencoding() == "utf-8" or os.environ.get(_VARIABLE) == "1":
         return

@@ -1,7 +1,4 @@
-"""Fakes, fault injection, simulation and history checkers.
-
-Tests use them, and so do `shoal lab` and the benchmark. The fakes behave like the real components that they replace.
-"""
+"""Fakes, fault injection, simulation and consistency checkers, used by the tests, `shoal lab` and the benchmark."""
 
 from shoal.testing.power_cut import PowerCutDisk, RecordingFiles, scratch_root
 from shoal.testing.power_cut_images import Image, build_image, images

@@ -1,7 +1,7 @@
-"""Decides with a seeded generator which unsynced changes survive a power cut. This module does no I/O.
+"""Chooses, with a seeded generator, which unsynced changes survive a power cut.
 
-The outcome is drawn independently for each file and directory, because the interesting bugs appear when one
-file survives completely and another not at all.
+Each file and directory is treated independently, because bugs tend to appear when one file survives and another is
+lost.
 """
 
 from __future__ import annotations
@@ -108,8 +108,8 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # The truncation did not survive. Later writes past the truncation point went to new blocks, which are not
-            # part of the surviving file.
+            # This truncation was lost. Ignore later writes beyond the truncation point: they went to newly allocated
+            # blocks, which the surviving file does not reference.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

@@ -174,11 +174,10 @@ def check_linearizable(history: History) -> list[str]:
 
 
 def check_deliveries(history: History) -> list[str]:
-    """Check that every delivered event exists in the store.
+    """Check that every event delivered to a subscriber exists in the store.
 
-    If the test ended by consuming all remaining events (the drain), also check that no event was missed, and that the
-    drain repeated no acknowledged event. Duplicates during faults are allowed, because a deposed leader keeps
-    delivering until it learns of its successor.
+    If the test ended by draining the subscription, also check that no event was missed, and that the drain repeated no
+    acknowledged event. Earlier duplicates are allowed, because a deposed leader may still deliver.
     """
     pulls = [each for each in history.operations if each.kind == "pull" and each.applied]
     delivered: set[str] = set()
@@ -306,7 +305,7 @@ def _gaps(history: History) -> Iterator[str]:
 
 
 def _range(history: History, operation: Operation) -> Iterator[Placed]:
-    """Return the stored events from the start of the read to the last event that existed according to its response."""
+    """Return the stored events that a read could have returned: from its start to the head that it reported."""
     if operation.kind == "read":
         stream = history.streams.get(operation.stream_id, {})
         head = -1 if operation.version is None else operation.version

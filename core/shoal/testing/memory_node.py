@@ -16,19 +16,19 @@ from shoal.types import Limits
 
 
 class MemoryFeatureLevel:
-    """The feature level of a `MemoryNode`. A test can set `confirmed` and `waits_for` directly."""
+    """The feature level of a `MemoryNode`. A test can set the attributes `confirmed` and `waits_for` directly."""
 
     def __init__(self) -> None:
         self.confirmed = LATEST_LEVEL
         self.waits_for: list[str] = []
 
     def status(self) -> LevelStatus:
-        """Return the confirmed level, and the changes that upgrading to the latest level would bring."""
+        """Return the active feature level, and the changes that upgrading to the latest level would bring."""
         changes = changes_between(self.confirmed, LATEST_LEVEL)
         return LevelStatus(self.confirmed, LATEST_LEVEL, changes, self.waits_for)
 
     async def confirm(self, level: int) -> None:
-        """Set the confirmed level."""
+        """Activate feature level `level`."""
         self.confirmed = level
 
 

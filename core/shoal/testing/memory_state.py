@@ -93,7 +93,7 @@ class Memory:
         return max((version for name, version in self.saved if name == document_id), default=0)
 
     def require(self, history: str | None, position: int, pointer: str = "after") -> None:
-        """Raise OtherHistory for another store's history id, or InvalidRequest for a position past the last event."""
+        """Raise OtherHistory if `history` is not this log's id, or InvalidRequest if `position` is past its end."""
         if history and history != self.history:
             raise OtherHistory(history, self.history)
         check_reached(position, self.state.position, pointer)

@@ -1,8 +1,6 @@
-"""An in-memory store that runs the real state machine over plain lists, without a journal or database.
+"""An in-memory store that runs the real state machine, so that the HTTP layer can be tested without a disk.
 
-It gives all guarantees of `shoal.store.api` except durability, and also offers what the HTTP layer needs, so
-that HTTP can be tested without a disk. Every read is a full scan, which suits hundreds of events but not
-millions.
+It gives all guarantees of `shoal.store.api` except durability. Every read is a full scan.
 """
 
 from __future__ import annotations
@@ -386,10 +384,7 @@ class MemoryRetention(Retention):
         await self._memory.run(RemoveRetention(self._memory.name, name))
 
     def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
-        """Compute what the policy's count and byte limits would remove.
-
-        The age limit is ignored, because a fake clock is never synchronised.
-        """
+        """Compute what the policy would remove. Its age limit needs a synchronised clock, and is ignored here."""
         matches, streams, events, size = compile_wildcard(policy.pattern), 0, 0, 0
         for name, head in self._memory.heads.items():
             sizes = [
@@ -414,10 +409,7 @@ class MemoryRetention(Retention):
 
 @documented_by(Store)
 class MemoryStore:
-    """An in-memory `shoal.store.api.Store`. It has `subscriptions` only if a test provides them.
-
-    A test can change `history` to simulate a restored store.
-    """
+    """An in-memory `shoal.store.api.Store`. The `subscriptions` attribute exists only if a test sets it."""
 
     subscriptions: LocalSubscriptions
 
@@ -437,7 +429,7 @@ class MemoryStore:
 
     @property
     def history(self) -> str:
-        """The id of this store's sequence of events. Positions are comparable only under the same id."""
+        """The id of this store's event log. A test can change it to simulate a restore from a backup."""
         return self._memory.history
 
     @history.setter
@@ -445,7 +437,7 @@ class MemoryStore:
         self._memory.history = history
 
     async def require_history(self, history: str) -> None:
-        """Raise OtherHistory if `history` is not this store's history id."""
+        """Raise OtherHistory if `history` is not the id of this store's event log."""
         self._memory.require(history, 0)
 
     async def require_reached(self, position: int, pointer: str) -> None:

@@ -146,10 +146,7 @@ class PowerCutDisk:
             self._recorder.mark(value)
 
     def unrecorded(self) -> list[str]:
-        """Return the files whose contents differ from the log, which means that a write bypassed the recording.
-
-        SQLite's `-shm` files are ignored.
-        """
+        """Return the files, other than SQLite's `-shm`, that differ from the log because a write was not recorded."""
         logged = dict(self._recorder.files())
         actual = {
             path: path.read_bytes()

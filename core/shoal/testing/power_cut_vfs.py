@@ -1,9 +1,7 @@
-"""An apsw VFS that behaves like the unix VFS and records its operations in the same write log as the journal.
+"""An apsw VFS that records SQLite's file operations in the same write log as the journal's.
 
-Directory syncs follow SQLite's unix VFS: the first sync of a new journal or WAL also syncs the directory
-(`UNIXFILE_DIRSYNC` in os_unix.c), and so does a deletion that requests it. These syncs make the database
-file's name durable too. The wal-index (`-shm`), which recovery does not use, and unnamed temporary files are
-not recorded.
+As in SQLite's unix VFS (`UNIXFILE_DIRSYNC` in os_unix.c), the first sync of a new rollback journal or WAL also syncs
+the directory. Unnamed temporary files and the `-shm` file are not recorded, because recovery does not use them.
 """
 
 from __future__ import annotations
@@ -50,7 +48,7 @@ class RecordingVFS(apsw.VFS):
                 self._recorder.sync_dir(path.parent)
 
     def xSleep(self, microseconds: int) -> int:  # noqa: N802
-        """Return without sleeping. With a single thread, no other connection could release its lock meanwhile."""
+        """Return without sleeping. SQLite sleeps to wait for a lock, which no other thread is there to release."""
         return microseconds
 
 

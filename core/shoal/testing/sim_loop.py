@@ -1,8 +1,6 @@
 """An event loop with virtual time. It jumps to the next due callback, so a simulated minute takes milliseconds.
 
-A context variable ties each task, timer and callback to a simulated process. A process can therefore be killed or
-paused at any point: its callbacks are then dropped or held back. Nothing waits for real time or I/O, and `Stuck` is
-raised when nothing is left to run.
+Each callback belongs to a simulated process. Killing the process drops its callbacks, and pausing it holds them back.
 """
 
 from __future__ import annotations

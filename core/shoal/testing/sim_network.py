@@ -1,9 +1,8 @@
 """A simulated network. As in the real transport, each node dials every other and sends on its outgoing connections.
 
-A link is a pair of TCP connections, one for control and one for bulk data. Each connection delivers in order and
-exactly once while it is up. When a link breaks, the last few frames in flight are lost. The earlier ones may arrive
-after frames of the next connection. `repeats` and `drops` duplicate and drop frames, which TCP never does but the Raft
-core must also tolerate.
+A link models two TCP connections, one for control and one for bulk data. When a link breaks, some frames in flight are
+lost, and the others may arrive late. The `repeats` and `drops` probabilities add faults that TCP would prevent, but
+that the Raft core must tolerate.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from typing import Any, Protocol
 from shoal.testing.sim_loop import SimLoop, SimProcess
 
 PATIENCE_S = 3.0
-"""How long a link may be silent before the node that dialled it considers it broken."""
+"""How long a link may carry no traffic before the node that dialled it considers it broken."""
 BULK_BYTES_S = 10e6
 
 
@@ -168,8 +167,7 @@ class SimNetwork:
         if cut or self._rng.random() < 0.5:
             return
         if peer_process is None:
-            # The peer is down. Simulate either a refused connection or a machine that is switched off, with equal
-            # probability.
+            # The peer is down. Half of the time its machine refuses the connection, and otherwise nothing responds.
             if self._rng.random() < 0.5:
                 self._in_process(process, host.gone, name[1])
         elif not peer_process.stopped:

@@ -89,8 +89,7 @@ class _Kept(Node):
 class SimNode:
     """One simulated node across all its restarts. The `node` attribute is set while the node is open.
 
-    Each restart uses a new directory. A store that has its own `data_dir` in `config` is placed in a subdirectory of
-    that directory.
+    Each restart uses a new directory, which also contains the stores that have their own `data_dir`.
     """
 
     def __init__(

@@ -1,11 +1,7 @@
 """An ordered log of all operations on a directory, used to build the states that a power cut may leave.
 
-In this module a "node" is a file or directory, like an inode: its contents are separate from its names. `sync` makes a
-file's contents and size durable, and `sync_dir` makes a directory's entries durable.
-
-A disk writes each sector atomically, so a write is recorded as the whole sectors that it touched, as they then were in
-the page cache. After a power cut, each sector therefore equals one of its past versions. A sector that contains a write
-also contains all earlier writes to that sector.
+In this module a "node" is an inode: a file or directory, independent of its names. A disk writes each sector
+atomically, so a write is recorded as the full contents of every sector that it touched.
 """
 
 from __future__ import annotations
@@ -92,10 +88,7 @@ class WriteLog:
     start: int = 0
 
     def cuts(self) -> list[int]:
-        """Return the points at which power can be cut, each as the number of entries before the cut.
-
-        A `Mark` does not change the disk, so there is no cut point directly before a `Mark`.
-        """
+        """Return the entry counts after which power can be cut. No cut falls just before a `Mark`."""
         end = len(self.entries)
         return [k for k in range(self.start, end) if not isinstance(self.entries[k], Mark)] + [end]
 

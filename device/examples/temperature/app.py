@@ -25,9 +25,6 @@ def measure() -> dict[str, object]:
 
 
 async def main(device: Device) -> int:
-    """Emit one reading, and return how many seconds of deep sleep follow.
-
-    Before it sleeps, the device sends its events and checks for an update.
-    """
+    """Emit one reading, and return the seconds of deep sleep. The device sends its events before it sleeps."""
     device.emit("temperature.measured", measure())
     return 60

@@ -31,11 +31,7 @@ _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
 
 class Boot:
-    """One boot of a board.
-
-    `prepare` loads the settings and the crash notes. If the store can start, `prepare` also sets the `client`
-    attribute.
-    """
+    """One boot of a board. `prepare` sets `settings`, loads `notes`, and sets `client` if the store can start."""
 
     def __init__(self, paths: BoardPaths, log: Callable[[str], None]) -> None:
         self.paths = paths
@@ -83,7 +79,7 @@ class Boot:
             write_network_files(self.paths, self.settings)
 
     def is_on_trial(self) -> bool:
-        """Return whether the running version is still unconfirmed, in which case a restart boots the other slot."""
+        """Return whether new firmware is on trial, so that a restart would fall back to the other slot."""
         return _SPARE not in self._arguments and not self._is_preferred()
 
     def _is_preferred(self) -> bool:
@@ -93,10 +89,7 @@ class Boot:
         return preferred == self.slot
 
     def _replace_broken_slot(self) -> None:
-        """Make the running slot the preferred one if the preferred slot failed to boot.
-
-        Otherwise every restart would try the broken slot first.
-        """
+        """If the preferred slot failed to boot, prefer the running slot, so that restarts skip the broken one."""
         if _SPARE in self._arguments and not self._is_preferred():
             self.problems.report(
                 "slot", "The other slot is damaged, so this earlier version runs. Update the board."

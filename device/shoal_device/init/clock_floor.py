@@ -11,10 +11,10 @@ SAVE_EVERY_S: Final = 3600
 
 
 def starting_time(now_s: float, built_s: int, file: Path) -> int | None:
-    """Return the time to set at boot, or None if the clock is already plausible. Raises OSError.
+    """Return the time to set at boot: the later of `built_s` and the time saved in `file`. Raises OSError.
 
-    The clock is plausible if it is at or after the firmware's build time. It is then left alone even if the time saved
-    in `file` is later, because the saved time may be wrong.
+    Returns None if the clock is already at or past `built_s`, the firmware's build time. Such a clock is trusted more
+    than the saved time.
     """
     if now_s >= built_s:
         return None

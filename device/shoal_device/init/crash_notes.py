@@ -16,10 +16,7 @@ KEPT_NOTES: Final = 10
 
 
 class _File(msgspec.Struct, frozen=True):
-    """The contents of the crash notes file.
-
-    Only the newest `recent` notes count towards `RESET_LIMIT`. An hour of healthy operation sets `recent` to 0.
-    """
+    """The contents of the crash notes file. `recent` is how many of the newest notes count towards `RESET_LIMIT`."""
 
     notes: tuple[CrashNote, ...] = ()
     recent: int = 0
@@ -42,10 +39,7 @@ class CrashNotes:
         return self._file.notes
 
     def too_many(self, version: str) -> bool:
-        """Return whether the board was reset three times within an hour while running `version`.
-
-        The hour is measured by adding up uptimes, because the wall clock may be wrong.
-        """
+        """Return whether the board was reset three times within an hour of uptime while running `version`."""
         last = self.notes[-RESET_LIMIT:]
         return (
             self._file.recent >= RESET_LIMIT

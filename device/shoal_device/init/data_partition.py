@@ -14,7 +14,7 @@ from shoal.firmware.status import DataState
 FULL_BELOW: Final = 48 * MIB
 """The partition counts as full when it has less free space than this.
 
-The store releases a 32 MiB reserve when the card fills up, so the threshold must be higher than that.
+On a full card the store frees its 32 MiB reserve. The threshold is higher, so that the card still counts as full then.
 """
 
 _TABLE: Final = 446
@@ -60,7 +60,7 @@ def grow(card: Card, card_size: int, data: Partition) -> int:
     for _ in range(data.number - EXTENDED_PARTITION - 1):
         table = extended + _first_sector(card, table, 1)
     if (table + _first_sector(card, table, 0)) * SECTOR != data.offset:
-        raise OSError("the partition table is not that of the image")
+        raise OSError("the partition table does not match the image")
     # Grow the extended partition before the logical one inside it, so that a power cut in between leaves a valid table.
     _set_end(card, 0, EXTENDED_PARTITION - 1, end // SECTOR)
     _set_end(card, table, 0, end // SECTOR)

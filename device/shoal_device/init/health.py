@@ -28,10 +28,7 @@ _CARD_PROBLEMS: Final = {
 
 
 class Heartbeat:
-    """The heartbeat that `shoald` sends through sd_notify while its event loop and the card respond.
-
-    Times are seconds of a monotonic clock.
-    """
+    """Tracks the sd_notify heartbeat that `shoald` sends while it is responsive. Times are monotonic seconds."""
 
     def __init__(self, timeout_s: float, now_s: float) -> None:
         self._timeout_s = timeout_s
@@ -56,8 +53,7 @@ class Heartbeat:
     def ended(self, now_s: float) -> None:
         """Record that the store has exited.
 
-        The deadline for the next heartbeat is extended only if the store had become ready. A store that keeps crashing
-        at startup therefore becomes overdue.
+        Only a store that had become ready gets a new deadline, so one that keeps crashing at startup becomes overdue.
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
@@ -69,10 +65,7 @@ class Heartbeat:
 
 
 class StoreHealth:
-    """Decides what to do about an unhealthy store.
-
-    The board is reset if the kernel or the SD card may be hanging, but never for a problem that a reset cannot fix.
-    """
+    """Decides whether to restart an unhealthy store or reset the board. It resets only if that could help."""
 
     def __init__(
         self,
@@ -124,9 +117,7 @@ class StoreHealth:
             errors = [
                 line for line in log_tail(self._paths, "store").splitlines() if line.startswith("shoald: ")
             ]
-            stopped = " ".join(
-                (f"The store has stopped ({failure}) and is being started again.", *errors[-1:])
-            )
+            stopped = " ".join((f"The store has stopped ({failure}) and is being restarted.", *errors[-1:]))
         if too_many:
             resets = (
                 f"The board was reset {RESET_LIMIT} times within an hour, and now stays up for repair. "
@@ -151,11 +142,7 @@ class FailedTrial(NamedTuple):
 
 
 def failed_trial(services: Mapping[str, ServiceStatus], uptime_s: float) -> FailedTrial | None:
-    """Return why the unconfirmed new firmware has failed, or None if it has not.
-
-    Normally the agent decides whether to roll back. This check catches firmware that is too broken for the agent to do
-    so.
-    """
+    """Return why the firmware on trial has failed, or None. It is a backstop in case the agent is broken."""
     for name in ("store", "agent"):
         service = services.get(name)
         if service is None:

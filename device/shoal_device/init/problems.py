@@ -27,10 +27,7 @@ class Problems:
 
     @contextmanager
     def trying(self, action: str, advice: str = "") -> Iterator[None]:
-        """Report any error in the block as a problem, and continue.
-
-        Errors must not stop the boot, because a board can report its problems only once it is running.
-        """
+        """Report any error in the block as a problem, and continue, so that the board still boots and can show it."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 - reported; if init exited, the board would boot in a loop

@@ -15,7 +15,7 @@ from shoal_device.paths import APP_USER, STORE_USER, BoardPaths
 class Programs:
     """Builds the `Service` descriptions of the store, the agent and the user's program.
 
-    `client` holds the environment variables for connecting to the store. It is None if the store cannot be set up.
+    `client` holds the environment variables for connecting to the store, or is None if the store cannot be set up.
     """
 
     def __init__(

@@ -29,10 +29,7 @@ def save_provisioning(paths: BoardPaths, provisioning: Provisioning) -> None:
 
 
 def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
-    """Move keys and tokens from the card's `credentials` block to the data partition. Safe to repeat.
-
-    A move that a power cut interrupted is completed by the next call.
-    """
+    """Move keys and tokens from the `credentials` block to the data partition. Safe to repeat after a power cut."""
     credentials = read_record(card, layout.blocks["credentials"], Credentials)
     if credentials is None:
         return

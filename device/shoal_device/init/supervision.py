@@ -40,7 +40,8 @@ class Supervision:
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
-        self._on_trial = True  # assume unconfirmed firmware; `_check_trial` checks after a failure
+        # Assume that the firmware is on trial. `_check_trial` finds out only when something fails.
+        self._on_trial = True
         self._status: SystemStatus | None = None
         self._addresses: list[str] = []
         self._notifications = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -66,10 +67,7 @@ class Supervision:
         return action != "reset-board"
 
     def stop(self) -> None:
-        """Stop all services: first the store's clients, then the store, and finally the network services.
-
-        The store needs the network to transfer leadership.
-        """
+        """Stop the store's clients, then the store, and finally the network, which a leadership transfer needs."""
         wanted = self._wanted()
         for group in ({"app", "agent"}, {"store"}, set(wanted)):
             wanted = {name: service for name, service in wanted.items() if name not in group}

@@ -1,4 +1,1 @@
-"""Selects which of the two firmware slots a board boots.
-
-`selector` defines the interface, and each supported bootloader has a module that implements it.
-"""
+"""Selects which of the two firmware slots a board boots. Each supported bootloader has its own module."""

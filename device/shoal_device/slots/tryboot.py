@@ -29,8 +29,7 @@ def autoboot_file(layout: Layout, preferred: Slot, tried: Slot) -> bytes:
 class TrybootSelector:
     """A `SlotSelector` that overwrites the single sector of `autoboot.txt`, leaving the FAT metadata untouched.
 
-    The partition must not be mounted. A trial boot happens only if the argument that `try_once` returns is passed to
-    the reboot.
+    The partition must not be mounted. For a trial boot, pass the result of `try_once` to the reboot call.
     """
 
     def __init__(self, card: Card, layout: Layout) -> None:
@@ -59,8 +58,7 @@ class TrybootSelector:
         self._write(slot, slot)
 
     def _write(self, preferred: Slot, tried: Slot) -> None:
-        # Write even if the content looks unchanged. After a failed write, that content may exist only in the page
-        # cache.
+        # Write even if the file seems up to date: after a failed write, the page cache may differ from the card.
         self._card.write(self._locate(), autoboot_file(self._layout, preferred, tried).ljust(SECTOR, b"\0"))
 
     def _locate(self) -> int:

@@ -1,4 +1,4 @@
-"""The health checks that a new version must pass before it is confirmed."""
+"""The health checks that new firmware on trial must pass before it is made permanent."""
 
 from __future__ import annotations
 
@@ -22,21 +22,14 @@ class Gate:
         self._send = send
 
     async def contacts(self, system: SystemStatus) -> Contacts:
-        """Return the board's current connectivity.
-
-        If the store does not respond, no peers are reported and no error is raised, so the board can still be updated.
-        """
+        """Return the board's connectivity. If the store does not respond, report no peers instead of raising."""
         try:
             return _contacts(system, await self._send(Outgoing("GET", "/v1/cluster")))
         except ShoalError:
             return Contacts(network=_has_network(system))
 
     async def examine(self, system: SystemStatus, before: Contacts) -> Objection | None:
-        """Return a reason not to confirm the running version, or None if all checks pass.
-
-        Firmware faults are checked before external causes. The store counts as ready once it has opened its databases
-        and checked its journal.
-        """
+        """Return a reason not to keep the running firmware, or None. Firmware faults are checked first."""
         if not system.store_ready:
             return Objection(
                 " ".join(("The store is not ready.", *system.problems)), own_fault=system.data == "ok"
@@ -68,8 +61,7 @@ class Gate:
     async def why_unreadable(self, firmware: Firmware | None, running: Firmware) -> str | None:
         """Return why `firmware` could not read the store's data, or None if no obstacle is known.
 
-        Also returns None if the store does not respond, so that an update can repair a broken store. If `firmware` then
-        cannot read the data, its trial fails and the board falls back.
+        Also returns None if the store does not respond, so that an update can repair a broken store.
         """
         if firmware is None or firmware.feature_level >= running.feature_level:
             return None
@@ -85,10 +77,7 @@ class Gate:
         )
 
     async def _append_and_read(self, system: SystemStatus) -> None:
-        """Append a test event, then do a linearizable read, which succeeds only once this node has caught up.
-
-        The event id is the boot id, so repeated checks store only one event.
-        """
+        """Append a test event, once per boot, and check with a linearizable read that the node has caught up."""
         stores = (await self._send(Outgoing("GET", "/v1/info")))["stores"]
         store = "main" if "main" in stores or not stores else stores[0]
         path = f"/v1/stores/{store}/streams/firmware-{system.name}"

@@ -1,7 +1,4 @@
-"""The update engine of real boards: RAUC, over D-Bus.
-
-RAUC and its bus run only while they are needed, which saves memory, and only root can reach that bus.
-"""
+"""The update engine of real boards. It runs RAUC and a root-only D-Bus, both started on demand to save memory."""
 
 from __future__ import annotations
 
@@ -101,10 +98,7 @@ def _call(bus: DBusConnection, message: Message) -> Any:
 
 @contextmanager
 def _service() -> Iterator[DBusConnection]:
-    """Start a private D-Bus daemon and RAUC, and yield a connection to the bus.
-
-    Raises OSError if either does not start. A D-Bus error that escapes the block is also converted to OSError.
-    """
+    """Start a private D-Bus and RAUC, and yield a connection. Startup failures and D-Bus errors raise OSError."""
     with ExitStack() as stack:
         command = (
             "/usr/bin/dbus-daemon",
@@ -116,7 +110,7 @@ def _service() -> Iterator[DBusConnection]:
         stack.callback(daemon.kill)
         address = daemon.stdout.readline().strip() if daemon.stdout else ""
         if not address:
-            raise OSError("D-Bus does not start")
+            raise OSError("D-Bus did not start")
         env = os.environ | {"DBUS_SYSTEM_BUS_ADDRESS": address}
         rauc = stack.enter_context(subprocess.Popen(("/usr/bin/rauc", "service"), env=env))
         stack.callback(rauc.kill)

@@ -20,7 +20,7 @@ class Contacts(msgspec.Struct, frozen=True):
 
 
 class Objection(msgspec.Struct, frozen=True):
-    """A reason not to confirm a version. `own_fault` is false if the cause may lie outside the firmware."""
+    """A reason not to keep the firmware on trial. `own_fault` is false if the cause may lie outside the firmware."""
 
     reason: str
     own_fault: bool
@@ -28,10 +28,7 @@ class Objection(msgspec.Struct, frozen=True):
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """An update in progress.
-
-    `boot_id`, `contacts` and `last_crash` record the board's state just before it restarted into the new firmware.
-    """
+    """An update in progress. `boot_id`, `contacts` and `last_crash` are recorded just before the trial boot."""
 
     slot: Slot
     firmware: Firmware
@@ -45,8 +42,7 @@ class Pending(msgspec.Struct, frozen=True):
 class UpdateRecord(msgspec.Struct, frozen=True):
     """The persistent state of a board's updates.
 
-    `working` maps each slot with confirmed firmware to that firmware. `banned` lists the SHA-256 hashes of the bundles
-    that failed on this board.
+    `working` maps slots to the known-good firmware in them. `banned` lists the SHA-256 of each bundle that failed here.
     """
 
     working: dict[Slot, Firmware] = {}

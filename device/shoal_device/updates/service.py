@@ -35,10 +35,7 @@ BUNDLE_BYTES: Final = 352 * MIB
 
 
 class UpdateService:
-    """Provides the updater and the uploaded bundles.
-
-    The SD card is read only on demand, because the agent has to respond even if the card is unreadable.
-    """
+    """Provides the updater and uploaded bundles. It reads the card lazily, so a bad card cannot stop the agent."""
 
     def __init__(self, paths: BoardPaths, make_engine: Callable[[Layout], UpdateEngine]) -> None:
         self._paths = paths
@@ -104,7 +101,7 @@ async def request_local_store(environ: Mapping[str, str], request: Outgoing) -> 
         raise Unreachable("this board runs no store")
     ca_file = environ.get("SHOAL_CA_FILE")
     tls = await asyncio.to_thread(trusting, Path(ca_file)) if ca_file else None
-    if tls is not None:  # skip date checks, so that a wrong clock cannot fail a good version
+    if tls is not None:  # ignore validity dates, so that a wrong clock cannot fail a health check
         tls.verify_flags |= ssl.VerifyFlags(_NO_CHECK_TIME)
     exchange = HttpExchange(environ.get("SHOAL_TOKEN"), tls)
     try:

@@ -23,10 +23,7 @@ _UNEXPLAINED: Final = (
 
 
 class UpdateSteps:
-    """Performs the steps of firmware updates during one boot. All steps block and raise OSError.
-
-    `save` must replace the stored update record durably.
-    """
+    """The update steps of one boot. They block and raise OSError. `save` must store the update record durably."""
 
     def __init__(
         self,
@@ -68,7 +65,7 @@ class UpdateSteps:
                 "to: wait, or use `shoal ota confirm` or `shoal ota rollback`"
             )
         if sha256 == self._running().sha256 and not force:
-            raise AlreadyExists("the board runs this bundle already")
+            raise AlreadyExists("the board already runs this bundle")
         if sha256 in self.record.banned and not force:
             reasons = [each.reason for each in self.record.failures if each.firmware.sha256 == sha256]
             raise InvalidRequest(

@@ -1,4 +1,4 @@
-"""Executes update requests one at a time, and confirms or rolls back a version that is on trial."""
+"""Executes update requests one at a time, and keeps or rolls back the firmware that is on trial."""
 
 from __future__ import annotations
 
@@ -25,12 +25,9 @@ from shoal_device.updates.record import Contacts, Objection, Pending, UpdateReco
 from shoal_device.updates.steps import UpdateSteps
 
 STEADY_S: Final = 10
-"""A new version is confirmed once it has passed the health checks for this long without a restart of the store."""
+"""New firmware is made permanent once it has passed the health checks for this long without a restart of the store."""
 GIVE_UP_S: Final = TRIAL_S - 60
-"""The uptime at which the agent rolls back a failing version.
-
-Init would roll back a minute later, but the agent records a more precise reason.
-"""
+"""The uptime at which the agent rolls back failing firmware. It acts before init, which knows less about the cause."""
 
 
 def open_steps(
@@ -51,10 +48,7 @@ def open_steps(
 
 
 class Updater:
-    """Runs firmware updates. The methods raise ShoalError and OSError.
-
-    Call `advance` regularly: it does the slow work, such as writing a slot.
-    """
+    """Runs firmware updates. Call `advance` regularly to do the slow work. Methods raise ShoalError and OSError."""
 
     def __init__(self, paths: BoardPaths, steps: UpdateSteps, engine: UpdateEngine, gate: Gate) -> None:
         self._paths = paths

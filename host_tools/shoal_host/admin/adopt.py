@@ -1,8 +1,7 @@
 """`shoal cluster add --adopt`: copy the events of a standalone node into a cluster.
 
-The node's data directory is locked while it is read, so that no events are added meanwhile. Events keep their ids, so a
-retry after a failure stores nothing twice. Every event is read back from the cluster and compared by digest. Only then
-is the data directory renamed.
+The node's data directory is locked during the copy, and renamed only after every event has been read back and verified.
+Events keep their ids, so a retry stores nothing twice.
 """
 
 from __future__ import annotations
@@ -55,8 +54,8 @@ class Adopted:
 async def adopt(data_dir: Path, target: Target) -> Adopted:
     """Copy all stores of a stopped node to the cluster, verify the copy, and move the directory aside.
 
-    No event is written until all streams have been checked. Raises AlreadyExists if the cluster has different events in
-    a stream with the same id. Also raises NotFound, DataDirLocked, InvalidRequest and Failure.
+    Raises AlreadyExists, before writing any event, if a stream of the same id has different events in the cluster. Also
+    raises NotFound, DataDirLocked, InvalidRequest and Failure.
     """
     await asyncio.to_thread(require_board, data_dir)
     # Open in cluster mode, so that a former member's data is read unchanged and the node does not make itself leader.
@@ -142,10 +141,7 @@ class _StoreCopy:
         return taken
 
     async def _is_continuation(self, stream: str) -> bool:
-        """Return whether the local and the remote stream agree, that is, one is a prefix of the other.
-
-        Only the events at the last version of the shorter stream are compared.
-        """
+        """Return whether one copy of `stream` is a prefix of the other, judged by the shorter copy's last event."""
         theirs = await self._remote.streams.get_version(stream)
         last = max(0, min(theirs, await self._local.streams.get_version(stream, consistency="local")))
         try:
@@ -210,11 +206,7 @@ class _StoreCopy:
         await self._remote.streams.append(stream, page[0].version - 1, events)
 
     async def _copy_snapshots(self, stream: str) -> int:
-        """Copy the snapshots that the cluster lacks, and return how many were copied.
-
-        A snapshot that the cluster already has at the same version is not overwritten, because it is newer than the
-        local one.
-        """
+        """Copy the snapshots that the cluster lacks, without overwriting any, and return how many were copied."""
         found = await self._local.snapshots.list(stream, consistency="local")
         there = {snapshot.version for snapshot in await self._remote.snapshots.list(stream)}
         missing = [snapshot for snapshot in found if snapshot.version not in there]

@@ -1,7 +1,4 @@
-"""Packs a user's program into a ZIP archive for a board.
-
-The same files always give the same archive, so an interrupted upload can be resumed.
-"""
+"""Packs a user's program into a reproducible ZIP archive, so that an interrupted upload can be resumed."""
 
 from __future__ import annotations
 

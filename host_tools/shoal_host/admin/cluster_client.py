@@ -1,7 +1,4 @@
-"""The HTTP client behind `shoal cluster` and `shoal doctor`.
-
-It asks each node for its view of the cluster, and sends changes to the leader.
-"""
+"""The HTTP client behind `shoal cluster` and `shoal doctor`. It queries every node, and sends changes to the leader."""
 
 from __future__ import annotations
 
@@ -113,8 +110,7 @@ class ClusterClient:
     async def change(self, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
         """Ask the leader to change the cluster, and return the leader's view afterwards. Raises ShoalError.
 
-        The outcome may be unknown, as is normal when the leader removes itself. The method then polls the leader's view
-        until `done(view)` is true.
+        If the outcome is unknown, as when the leader removes itself, poll until `done(view)` is true.
         """
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         try:

@@ -1,8 +1,7 @@
-"""`shoal ca rename`: give a copied SD card an identity of its own.
+"""`shoal ca rename`: give a copied SD card its own node name and key.
 
-A copied card has the same node name, key and data as the original card. The command replaces the key and the name. It
-moves the data aside, because a cluster loses events if two nodes share one history of votes and acknowledgements. All
-other files of the node, such as its access tokens, stay.
+The data is moved aside, because a cluster can lose events if two nodes start from the same Raft log and vote. Other
+files, such as access tokens, stay.
 """
 
 from __future__ import annotations

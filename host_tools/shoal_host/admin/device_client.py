@@ -100,7 +100,7 @@ class DeviceClient:
         try:
             return msgspec.json.decode(reply.body, type=shape)
         except msgspec.DecodeError as error:
-            raise Failure(f"{self.url} did not send the response of a shoal board: {error}") from error
+            raise Failure(f"{self.url} did not respond like a shoal board: {error}") from error
 
 
 def _describe(file: Path) -> tuple[str, int]:

@@ -17,7 +17,7 @@ def describe_service(service: ServiceStatus | None) -> str:
     """The state of a service in a few words."""
     if service is None:
         return "not started"
-    state = "waiting to be started again" if service.pid is None else "running"
+    state = "waiting to restart" if service.pid is None else "running"
     if service.last_exit is None:
         return state
     return one_line(f"{state} (starts: {service.starts}, last exit: {service.last_exit})")

@@ -1,7 +1,4 @@
-"""Pure functions that find problems in a cluster, for `shoal cluster status` and `shoal doctor`.
-
-Their input is each node's view: the state of the cluster as that node reports it.
-"""
+"""Finds problems in the views of a cluster that its nodes report, for `shoal cluster status` and `shoal doctor`."""
 
 from __future__ import annotations
 
@@ -111,7 +108,9 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
             "error",
             f"no quorum: {quorum['alive']} of {len(voting)} voters are alive and {quorum['size']} are needed; nothing "
             f"can be written. Unreachable: {down}",
-            f"check the network between the nodes, since these still run: {running}" if running else todo,
+            f"check the network between the nodes, since these are still running: {running}"
+            if running
+            else todo,
         )
     elif view["leader"] is None:
         todo = view["status"] or "wait a second or two: an election is in progress"
@@ -131,7 +130,7 @@ def _down(view: View, asked: Sequence[Asked]) -> Iterator[Finding]:
             gone = f"; if it is permanently lost: shoal cluster remove {name}" if view["leader"] else ""
             yield Finding(
                 "warning",
-                f"{name} is down: neither {view['node_id']} nor this machine reaches it",
+                f"{name} is down: neither {view['node_id']} nor this machine can reach it",
                 f"check that the board has power and that shoald is running{gone}",
             )
         elif not member["alive"] and not _was_wiped(view, name):
@@ -207,10 +206,7 @@ def _non_members(view: View) -> Iterator[Finding]:
 
 
 def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
-    """Return a table row for each member in `view`: id, role, url, alive and lag.
-
-    `found` has the views of all queried nodes. If `view` lacks a member's lag, that member's own view is used.
-    """
+    """Return (id, role, url, alive, lag) for each member in `view`. A missing lag is computed from `found`."""
     own = {each["node_id"]: each for each in found}
     rows = []
     for member in view["members"]:

@@ -20,7 +20,7 @@ from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
 from shoal.system.listening import take_address
 
 NODE_ID: Final = "enrolment-desk"
-"""The node id in the temporary certificate that the enrolment server issues to itself. The key is never kept."""
+"""The node id in the temporary certificate that the enrolment server issues to itself."""
 _HANDSHAKE_S: Final = 5.0
 
 

@@ -80,10 +80,7 @@ class EventRange:
 
 
 async def at_positions(store: Store, first: int, last: int | None) -> EventRange:
-    """Return the range of events from position `first` to position `last`.
-
-    If `last` is None, the range ends at the newest event. Raises InvalidRequest if the range is empty.
-    """
+    """Return the range from position `first` to `last` (None: the newest). Raises InvalidRequest if it is empty."""
     begin = await store.streams.read_all(max(first - 1, 0), 1)
     end = await store.streams.read_all(None if last is None else last + 1, 1, "backward")
     if not begin or not end or begin[0].position > end[0].position:

@@ -21,8 +21,7 @@ def shares_tokens(
 ) -> bool:
     """Return whether the node belongs to a cluster that replicates its access tokens. Raises ConfigError.
 
-    The answer is read from a file. If the node has only just discovered its peers, the function waits a few seconds for
-    the node to write that file.
+    May wait a few seconds for a node that has only just joined to write the file with the answer.
     """
     until_s = now_s() + _STARTUP_S
     while (record := load_record(data_dir)) is None:

@@ -1,4 +1,1 @@
-"""Options and argument types that several commands share, such as addresses, durations, sizes and times.
-
-Deprecated spellings of earlier releases are kept here too.
-"""
+"""Options and argument types that several commands share, and the deprecated spellings of earlier releases."""

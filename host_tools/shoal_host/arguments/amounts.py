@@ -73,10 +73,7 @@ class Age(NamedTuple):
 
 
 class MinutesNoticed(click.ParamType[Age]):
-    """A Click type that wraps `inner`, and adds a warning if a value such as `6m` (minutes) may mean months.
-
-    It is used for options that remove events.
-    """
+    """A Click type for options that remove events. It wraps `inner`, and warns that `6m` is minutes, not months."""
 
     def __init__(self, inner: click.ParamType[int]) -> None:
         self.name = inner.name

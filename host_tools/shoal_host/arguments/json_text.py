@@ -22,17 +22,13 @@ _REMEDIES: Final = (
     (r"[\]}]\s*[\[{]", "write each value on a line of its own"),
     (r'^[^\[{"]*$', "text needs quotes of its own: '\"text\"'"),
 )
-"""Patterns for common JSON mistakes, each with its remedy.
-
-The patterns are matched against the text outside string literals, and the first match applies.
-"""
+"""Patterns for common JSON mistakes, each with its remedy. The first match outside string literals applies."""
 
 
 def read_json(text: str | bytes, what: str) -> Any:
-    """Parse `text` as strict JSON. Raises InvalidRequest with the input's name (`what`), a reason and a remedy.
+    """Parse `text` as strict JSON. An ordinary decoder would silently drop duplicate keys and round numbers.
 
-    Data must be stored as written. An ordinary decoder is unsuitable, because it drops duplicate keys and rounds
-    numbers.
+    Raises InvalidRequest with the input's name (`what`), a reason and a remedy.
     """
     raw = os.fsencode(text) if isinstance(text, str) else text
     try:

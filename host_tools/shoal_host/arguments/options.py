@@ -30,10 +30,7 @@ def _ignore(_change: ShoalError | None) -> None:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The store that a command connects to.
-
-    `on_tail` is called when a tail (a live read of new events) loses or regains the connection to its node.
-    """
+    """The store that a command connects to. `on_tail` is called when a live read loses or regains its connection."""
 
     urls: tuple[str, ...]
     token: str | None

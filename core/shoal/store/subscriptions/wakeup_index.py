@@ -1,7 +1,6 @@
-"""An index of the subscriptions that wait for new events, used to find those that a new row may match.
+"""Finds the waiting subscriptions that a new row may match.
 
-Each new row is looked up by its stream, type and tags. Subscriptions that wait for other events therefore add nothing
-to the cost of an append.
+The lookup is by stream, type and tags, so subscriptions that wait for other events do not slow down an append.
 """
 
 from __future__ import annotations
@@ -14,11 +13,7 @@ from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.rows import EVENT_TYPE, STREAM_ID, TAGS, Row
 
 Routes = Sequence[tuple[str, str]]
-"""Pairs of kind and key.
-
-The pairs are ("stream", id), ("type", name), ("tag", name), ("prefix", beginning of a stream id), ("pattern", wildcard
-for a stream id), or ("any", "").
-"""
+"""The (kind, key) pairs that select rows for a listener, such as ("stream", id), ("tag", name) or ("any", "")."""
 
 
 class Listener(Protocol):
@@ -29,16 +24,13 @@ class Listener(Protocol):
 
 
 REMEMBERED: Final = 8_192
-"""The `Patterns` cache is cleared when its stream ids and their matches together exceed this number."""
+"""The size limit of the `Patterns` cache, counted as stream ids plus matches. A full cache is cleared."""
 SPARE: Final = 64
 """How many unused patterns stay compiled. They are kept because a consumer often comes back soon."""
 
 
 class Patterns:
-    """Caches which patterns match each stream id.
-
-    `wanted` is a collection, kept up to date by the caller, of the patterns that have a listener.
-    """
+    """Caches the patterns that match each stream id. `wanted` is a live view of the patterns with a listener."""
 
     def __init__(self, wanted: Collection[str]) -> None:
         self._wanted = wanted
@@ -83,7 +75,7 @@ class WakeupIndex:
         self._count = 0
 
     def join(self, routes: Routes, listener: Listener) -> None:
-        """Call the listener for every row that matches one of these routes."""
+        """Register `listener` to be called for every new row that matches one of `routes`."""
         self._count += 1
         for kind, key in routes:
             listeners = self._listeners[kind].setdefault(key, {})
