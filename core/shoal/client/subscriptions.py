@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import logging
 from collections.abc import Mapping, Sequence
+from itertools import chain, repeat
 from typing import Any
 from urllib.parse import quote
 
@@ -39,6 +41,7 @@ PULL_SLICE_MS = 1_000
 
 FIRST_KEEP_ALIVE_MS = 1_000
 KEEP_ALIVE_MS = 30_000
+OVERLAP_MS = 750
 
 _log = logging.getLogger(__name__)
 
@@ -98,20 +101,23 @@ class RemoteSubscriptions(Subscriptions):
     async def _keep_alive(self, name: str, consumer: str) -> None:
         """Keep a long poll open while the consumer runs, so that the node notices at once when this process exits.
 
-        The first poll is short, so that this consumer quickly learns whether it must wait for another consumer.
+        Each poll begins before the previous one ends, because the node would not notice an exit between two polls. The
+        first poll is short, so that this consumer quickly learns whether it must wait for another consumer.
         """
-        logged, wait_ms = consumer, FIRST_KEEP_ALIVE_MS
-        while True:
+        logged = consumer
+
+        async def poll(wait_ms: int) -> bool:
+            """Make one poll, and return whether to continue polling."""
+            nonlocal logged
             body = wire.plain_body({"consumer": consumer, "wait_ms": wait_ms})
             request = Request("POST", f"{_path(name)}/attend", Effect.KEYED, body=body.raw, wait_ms=wait_ms)
             try:
                 reply = await self._transport.call(request)
             except ShoalError as error:
                 # Give up silently: either the node is too old for this route, or the next pull will report the error.
-                if not error.retryable:
-                    return
-                await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
-                continue
+                if error.retryable:
+                    await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
+                return error.retryable
             active = wire.decode(reply.body, response_json.Attended).active
             if active is not None and active != logged:
                 _log.warning(
@@ -119,7 +125,14 @@ class RemoteSubscriptions(Subscriptions):
                     *(name, consumer, active),
                 )
                 logged = active
-            wait_ms = KEEP_ALIVE_MS
+            return True
+
+        async with asyncio.TaskGroup() as polls:
+            for wait_ms in chain([FIRST_KEEP_ALIVE_MS], repeat(KEEP_ALIVE_MS)):
+                current = polls.create_task(poll(wait_ms))
+                await asyncio.wait([current], timeout=(wait_ms - OVERLAP_MS) / 1_000)
+                if current.done() and not current.result():
+                    return
 
     async def _create_or_use(
         self, kind: Any, selector: Any, name: str, start_from: Beginning | int | None, options: dict[str, Any]

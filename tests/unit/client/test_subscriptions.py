@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from typing import Any
 
@@ -250,6 +251,23 @@ async def test_a_consumer(clients):
             ("POST", "/sub/nack", {"leases": ["l-1"], "action": "retry"}),
             ("POST", "/sub/leave", {"consumer": "me"}),
         ]
+
+
+async def test_a_consumer_begins_its_next_keep_alive_before_the_last_one_ends(clients):
+    """The node notices that a consumer's process has ended only while such a request is open."""
+    waits, overlapping = [], asyncio.Event()
+
+    async def hold_open(request):
+        waits.append((await request.json())["wait_ms"])
+        if len(waits) == 2:
+            overlapping.set()
+        return await never_respond(request)
+
+    async with ScriptedNode(FOUND) as node:
+        node.attended = hold_open
+        async with clients.connect(node).subscribe("tags", "a", "sub"), asyncio.timeout(5):
+            await overlapping.wait()
+    assert waits == [1_000, 30_000]
 
 
 async def test_unnamed_consumers_get_different_names(clients):
