@@ -239,6 +239,22 @@ class OrderedByStream(ByStream):
     ordered = True
 
 
+def test_a_lease_extended_before_the_new_leader_read_its_event_ends_in_a_redelivery() -> None:
+    machine = OrderedRoundRobin()
+    options = {"max_in_flight": 100, "ack_timeout_ms": 100, "consumer_timeout_ms": 5_000}
+    machine.begin(options, settled_ahead=0)
+    machine.pull("ann", 1, loads=True)
+    machine.pull("ann", 1, loads=True)
+    machine.restart(really=True, decided=True)
+    machine.extend([1], now=True)
+    machine.pull("cyd", 2, loads=True)
+    machine.extend([0], now=True)
+    machine.advance_time(150)
+    machine.enter("ann", rests=False)
+    assert machine._pull("ann", 2) == [1, 2]
+    machine.teardown()
+
+
 TestSingle = DeliveryMachine.TestCase
 TestSingle.settings = SETTINGS
 TestByStream = ByStream.TestCase

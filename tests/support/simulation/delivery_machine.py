@@ -123,7 +123,12 @@ class ConsumersMachine(RuleBasedStateMachine):
         elif event.suspect and event.failures > self.leader.options.max_retries:
             self.leader.put_aside(event)
         else:
-            event.pause_ms = self.extended.get(event.position, 0)
+            self._keep_extension(event)
+
+    def _keep_extension(self, event: Event) -> None:
+        """An event whose lease from an earlier leader was extended waits for that lease, and is then a redelivery."""
+        if (due_ms := self.extended.get(event.position, 0)) > self.now_ms:
+            event.pause_ms, event.again = due_ms, True
 
     def _parked_here(self) -> set[int]:
         """The positions that the leader considers parked, whether or not that is committed yet."""
@@ -147,6 +152,8 @@ class ConsumersMachine(RuleBasedStateMachine):
                 self.leader.events[position] = event
                 if self.leader.options.ordered and stream_id in self.leader.stopped:
                     self.leader.park(event)
+                else:
+                    self._keep_extension(event)
 
     @rule(name=names, count=st.integers(1, 8), loads=mostly)
     def pull(self, name: str, count: int, loads: bool) -> None:
