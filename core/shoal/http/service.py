@@ -19,7 +19,7 @@ from shoal.http.page import PAGE_PATH, page_file
 from shoal.http.protocol import negotiation, params, preconditions, problems
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, Authenticator, Tokens, decode_access
 from shoal.http.protocol.connections import Connection
-from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, ServedNode, ServedStore
+from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, ServedNode
 from shoal.http.protocol.pacing import Paced
 from shoal.http.protocol.params import ReadQuery
 from shoal.http.protocol.routing import SLASH_HINT, Route, Router, request_target
@@ -40,6 +40,7 @@ from shoal.http.routes.store import (
 from shoal.http.single_node import SingleNode
 from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.payload import check_stream_id
+from shoal.store.local import LocalStore
 from shoal.types import MAX_VERSION
 
 ROUTES: Final[tuple[Route[Any], ...]] = tuple(
@@ -215,7 +216,7 @@ async def _require_history(call: Call, in_query: str | None) -> None:
             await call.store.require_history(history)
 
 
-async def _wait_until_readable(store: ServedStore, query: ReadQuery) -> None:
+async def _wait_until_readable(store: LocalStore, query: ReadQuery) -> None:
     """Wait until the store on this node is as up to date as the read requires. Raises NoLeader, Timeout."""
     if query.wait_for is not None:
         await store.wait_for(query.wait_for, query.wait_ms)

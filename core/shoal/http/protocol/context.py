@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, Final, Protocol, TypeVar
@@ -23,25 +23,16 @@ from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader, decode
 from shoal.http.protocol.browser_guard import Browsers
 from shoal.http.protocol.routing import Route
-from shoal.model.machine.commands import SaveSnapshot, Write
 from shoal.model.machine.feature_levels import LevelStatus
-from shoal.model.time.corrections import Correction, Corrections
 from shoal.model.time.shared_time import BoardTime
 from shoal.observe.metrics import HANDLER_ID, Metrics
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WearMeter
 from shoal.security.certificate_summary import CertificateSummary, Use, summarize
-from shoal.store.api import Snapshots, Store, Streams
 from shoal.store.common.time_bounds import check_bounds
-from shoal.store.streams.scans import LocalScans
-from shoal.store.subscriptions.subscriptions import LocalSubscriptions
+from shoal.store.local import LocalStore
 from shoal.types import (
     JSON,
-    AppendedMany,
-    Condition,
-    Consistency,
-    Event,
-    EventFilter,
     Limits,
     Moment,
 )
@@ -57,98 +48,6 @@ CLIENT: Final = "Shoal-Client"
 DEFAULT_PAGE: Final = 100
 """How many items a page has if the request has no `limit`."""
 _encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
-
-
-class ServedStreams(Streams, Protocol):
-    """Extends `Streams` with what the HTTP API needs, such as appending events that are already encoded."""
-
-    def append_proposed(
-        self,
-        writes: list[Write],
-        condition: Condition | None = None,
-        reuse_ids: Sequence[int | None] = (),
-        *,
-        skip_known: bool = False,
-    ) -> Awaitable[AppendedMany]:
-        """Like `append_many`, but without validation."""
-
-    async def find_event(
-        self,
-        event_id: str,
-        stream_id: str | None = None,
-        *,
-        consistency: Consistency | None = None,
-        patterns: tuple[str, ...] = (),
-    ) -> Event:
-        """Like `Streams.find_event`. With `patterns`, only streams that match one of them are searched."""
-
-    def tail_pages(
-        self,
-        selection: EventFilter,
-        after: int | None,
-        stream_id: str | None,
-        *,
-        consistency: Consistency | None = None,
-    ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """Follow events like `tail`, but yield (events, head) pairs. The caller may clear each list of events.
-
-        `head` is None while older events remain to be read, and the store's last position from then on.
-        """
-
-
-class ServedSnapshots(Snapshots, Protocol):
-    """Extends `Snapshots` with what the HTTP API needs, such as saving a snapshot that is already encoded."""
-
-    async def save_encoded(self, command: SaveSnapshot) -> None:
-        """Like `save`, but without validation."""
-
-    async def sizes(self, stream_id: str) -> dict[int, int]:
-        """Map the version of each snapshot that `list` would return to the snapshot's size in bytes."""
-
-
-class ServedCorrections(Protocol):
-    """Corrections of event times. See shoal.model.time.corrections."""
-
-    @property
-    def all(self) -> Corrections: ...
-    async def add(self, new: Correction) -> None:
-        """Add a correction. The call is idempotent. Raises InvalidRequest."""
-
-    async def take_back(self, correction_id: str) -> None:
-        """Remove a correction if it exists."""
-
-
-class ServedStore(Store, Protocol):
-    """What the HTTP API needs from a store beyond its public interface."""
-
-    @property
-    def streams(self) -> ServedStreams: ...
-    @property
-    def snapshots(self) -> ServedSnapshots: ...
-    @property
-    def subscriptions(self) -> LocalSubscriptions: ...
-    @property
-    def corrections(self) -> ServedCorrections: ...
-    @property
-    def scans(self) -> LocalScans: ...
-    @property
-    def head(self) -> int:
-        """The position of the last event."""
-
-    async def require_history(self, history: str) -> None:
-        """Raise OtherHistory if `history` is not the store's history id. Also raises like `read_barrier`."""
-
-    async def require_reached(self, position: int, pointer: str) -> None:
-        """Raise InvalidRequest if `position` is after the last event. May also raise the errors of `read_barrier`."""
-
-    async def wait_for(self, position: int, timeout_ms: int) -> None:
-        """Wait until the event at `position` can be read here. Raises Timeout."""
-
-    async def read_barrier(self, consistency: Consistency | None) -> None:
-        """Wait until this node is up to date enough to serve a read with the given consistency.
-
-        The caller can then read with the consistency `local`. Raises NoLeader, Timeout.
-        """
 
 
 class Verified(Protocol):
@@ -195,8 +94,8 @@ class ServedNode(Protocol):
     """The interface of a node that the HTTP API uses."""
 
     @property
-    def stores(self) -> Mapping[str, ServedStore]: ...
-    def store(self, name: str) -> ServedStore:
+    def stores(self) -> Mapping[str, LocalStore]: ...
+    def store(self, name: str) -> LocalStore:
         """Returns the store with this name. Raises NotFound."""
 
     async def await_store(self, name: str) -> None:
@@ -353,7 +252,7 @@ class Context:
         by_status = {f"http_answers_total:{status}": float(count) for status, count in self.requests.items()}
         return self.node.stats() | self.cluster.stats() | by_status
 
-    def reply_headers(self, store: ServedStore) -> dict[str, str]:
+    def reply_headers(self, store: LocalStore) -> dict[str, str]:
         """Return the headers to include in every response about a store's events."""
         info = self.node.info()
         return {
@@ -391,7 +290,7 @@ class Call:
         return self.ids.get("store", DEFAULT_STORE)
 
     @property
-    def store(self) -> ServedStore:
+    def store(self) -> LocalStore:
         """The store in the path. Raises NotFound."""
         return self.context.node.store(self.store_name)
 

@@ -11,11 +11,12 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from shoal.http.protocol.context import Call, ServedStore
+from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model.time.event_time import APART_US
 from shoal.model.time.shared_time import BoardTime, TimeSource
+from shoal.store.local import LocalStore
 from shoal.types import EventFilter, timestamp
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -104,7 +105,7 @@ async def _view(call: Call) -> ClusterTime:
     )
 
 
-async def _events_ahead(stores: Mapping[str, ServedStore], now_us: int) -> list[EventsAhead]:
+async def _events_ahead(stores: Mapping[str, LocalStore], now_us: int) -> list[EventsAhead]:
     """Find the first and the last event with a future timestamp in each store, using the time index."""
     found = []
     selection = EventFilter(since=now_us + APART_US, system=True)

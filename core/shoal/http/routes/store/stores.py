@@ -9,9 +9,10 @@ from aiohttp import web
 
 from shoal.errors import InvalidRequest, NotFound
 from shoal.http.formats import responses
-from shoal.http.protocol.context import Call, ServedStore
+from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import STORE_PATH, Response, Route
+from shoal.store.local import LocalStore
 
 
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -42,7 +43,7 @@ async def drop(call: Call, query: NoQuery) -> web.StreamResponse:
     return web.Response(status=204)
 
 
-def _shown(store: ServedStore) -> responses.StoreName:
+def _shown(store: LocalStore) -> responses.StoreName:
     return responses.StoreName(store.name, store.head)
 
 
