@@ -1,8 +1,8 @@
-"""Opening a data directory: lock, journal, databases, replay; quarantine and rebuild of a damaged database.
+"""Locks and opens a data directory, replays the journal, and quarantines and rebuilds damaged databases.
 
 data_dir/
 LOCK                      held by the running process
-reserve                   blocks kept for when the disk is full
+reserve                   a preallocated file, deleted to free space when the disk is full
 journal/0000000000000001.seg ...  spare
 db/CURRENT                name of the generation in use
 db/g1/catalog.db  main-2.db ...   (a store's own `data_dir` holds its file instead)
@@ -71,7 +71,7 @@ class Lock:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
             os.close(self._fd)
-            advice = "is in use by another process; stop it, or choose another --data-dir"
+            advice = "is in use by another process; stop that process, or choose another --data-dir"
             if data_dir.resolve() in _locked_here:
                 advice = "is open in this process already; close that store first"
             raise DataDirLocked(f"{data_dir} {advice}") from error
@@ -117,9 +117,9 @@ class Opened(msgspec.Struct):
 
 
 def recover(config: Config, dependencies: Dependencies, places: Places, reserve: Reserve) -> Opened:
-    """Open a node's data directory. If the disk is full, delete the reserve file and try again.
+    """Open a node's data directory. Raises the errors of `open_storage`, and DiskFull.
 
-    Raises the errors of `open_storage`, and DiskFull.
+    If the disk is full, free space by deleting the preallocated `reserve` file, and try again.
     """
     storage = config.storage
     attempt = partial(
@@ -189,7 +189,8 @@ def open_storage(
             f"{directory} differed from the leader's data; it was set aside and is copied again from the leader"
         )
     witness = _is_witness(journal)
-    if witness:  # any databases date from before the node learned that it is a witness
+    # A witness keeps no databases. Remove any that were created before the node learned of its role.
+    if witness:
         _remove_databases(files, [directory, *places.others(generation)])
     try:
         # Remove an interrupted copy of the databases first, because it may have filled the disk.
@@ -200,7 +201,7 @@ def open_storage(
             notes.append(
                 f"the interrupted install of a Raft snapshot up to entry {install.index} was completed"
             )
-        # Look for the rebuild marker after the snapshot install, which may have finished the rebuild.
+        # HOLLOW marks a node that awaits the leader's databases. Check only now: the install may have supplied them.
         rebuilding = (places.root / HOLLOW).exists()
         engine = open_databases(files, journal, places, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
@@ -228,7 +229,7 @@ def open_storage(
 
 
 def _remove_interrupted_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:
-    """Remove a partial local copy of the databases. A partial download is kept, so that it can resume."""
+    """Remove a partial local copy of the databases, but keep a partial Raft snapshot, which can be resumed."""
     later = next_generation(generation)
     directory = places.directory(later)
     if _is_alone(journal) or not (directory / CATALOG).exists():
@@ -241,7 +242,8 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
     level = journal.configuration.feature_level
     if level == LATEST_LEVEL or journal.last_index == 0:
         return []
-    if engine.file_level > level:  # the files are marked before the level is proposed
+    # Confirming an update raises the files' level first and the cluster's level second. Only the first step ran.
+    if engine.file_level > level:
         back = "the confirmation of the last update was interrupted, and the release before this one can no longer"
         return [f"{back} open the data of this node: run `shoal cluster confirm` again"]
     back = f"the data is at feature level {level}, so the release before this one can open it again"
@@ -327,7 +329,7 @@ def _is_alone(journal: Journal) -> bool:
 
 
 def _set_aside(files: Files, places: Places, generation: str) -> None:
-    """Quarantine the databases. First record that the node has no databases until it receives a copy."""
+    """Record that the node must wait for a copy of the leader's databases, and then quarantine its own."""
     write_whole(files, places.root / HOLLOW, b"")
     _quarantine_all(files, places, generation)
 
@@ -363,9 +365,11 @@ def explained(error: BaseException, directory: Path) -> BaseException:
     if isinstance(error, ShoalError | OSError):
         return error
     if is_disk_full(error):
-        return DiskFull("the disk is full, and the reserve is used up: free some space, then start again")
+        return DiskFull(
+            "the disk is full, and the emergency space is used up: free some space, then start again"
+        )
     if is_corrupt(error):
-        return DatabaseCorrupt(f"{directory}: {error}. Restart the node: it rebuilds the file if it can")
+        return DatabaseCorrupt(f"{directory}: {error}. Restart the node to rebuild the file, if possible")
     if isinstance(error, apsw.Error):
         return StorageError(f"{directory}: {error}")
     _log.critical("a defect in shoal stops the node; please report it with this traceback", exc_info=error)

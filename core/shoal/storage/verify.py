@@ -98,7 +98,7 @@ def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
                 row = connection.execute("SELECT value FROM meta WHERE key='applied_index'").fetchone()
                 applied.append(max(begins_after, int(row[0]) if row else 0))
         except (*_UNREADABLE, apsw.SQLError, ValueError, TypeError):
-            continue  # the verification of this file reports the error
+            continue  # the error is reported when this file itself is verified
     return applied
 
 
@@ -151,7 +151,7 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
             continue
         found.records += len(read.records)
         if read.corrupt_at is not None:
-            found.add(f"{path}, byte {read.corrupt_at}", "a durable record is damaged")
+            found.add(f"{path}, byte {read.corrupt_at}", "a record that was already durable is damaged")
         if before is not None and (before.head.sequence + 1, before.checksum) != (
             read.head.sequence,
             read.head.chain,
@@ -161,7 +161,7 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
         first_index = first_index or read.head.first_index
         last_index = max([read.head.first_index - 1, *(each.index for each in read.records)])
         before = read if read.corrupt_at is None else None
-    # Compare the journal with the databases only if no segment is damaged, or the damage would be reported twice.
+    # Skip the comparison with the databases if a segment is damaged, to avoid reporting the same damage twice.
     if len(found.problems) == known:
         _compare(directory, (first_index, last_index), applied, found)
 

@@ -268,9 +268,9 @@ class Streams(Protocol):
     ) -> EventsPage:
         """Return a page of the events that match `selection`, from all streams, after position `after`.
 
-        If you saved `after` earlier, pass the `Store.history` that you saved with it as `history`. Raises OtherHistory
-        if the store's history has changed since. Raises InvalidRequest if `after` is beyond the store's last position,
-        which the error gives as `facts["head"]`.
+        A saved position can become invalid, for example if the store is restored from a backup. To detect that, save
+        the id `Store.history` with the position and pass it as `history`. Raises OtherHistory if the id has changed.
+        Raises InvalidRequest if `after` is beyond the store's last position, which the error gives as `facts["head"]`.
         """
 
     def tail(

@@ -26,10 +26,11 @@ _NOT_LEADER: Final = "this node is no longer the leader: try again"
 
 
 class PrivateDocument:
-    """A JSON document of the leader. An instance is valid for a single Raft term. Call `load` first.
+    """A replicated JSON document in which the leader keeps internal state. Call `load` first.
 
-    A former leader's save can arrive late, and must not replace a newer save. Each leader therefore saves under a
-    higher version than all earlier leaders, and `load` reads only the highest version.
+    An instance is valid for a single Raft term. A former leader's save can arrive late, and must not replace a newer
+    save. Each leader therefore saves under a higher version than all earlier leaders, and `load` reads only the highest
+    version.
     """
 
     def __init__(self, context: StoreContext, name: str) -> None:
@@ -47,7 +48,7 @@ class PrivateDocument:
 
     @property
     def feature_level(self) -> int:
-        """The cluster's feature level, which would apply to a save made now."""
+        """The cluster's current feature level."""
         return self._context.leadership.feature_level
 
     async def load(self) -> tuple[bytes | None, bytes | None]:
@@ -57,7 +58,8 @@ class PrivateDocument:
             partial(context.queries.snapshots, version=None, latest=False), self._id
         )
         self._outdated = [snapshot.version for snapshot in saved]
-        # The term alone could be lower than an existing version, because restoring a backup resets the term.
+        # Add the term to the highest stored version. The term alone could be too low, because restoring a backup resets
+        # the term.
         self._version = max(self._outdated, default=0) + self._term
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
@@ -82,11 +84,13 @@ class Item(NamedTuple):
 
 
 class PrivateCollection:
-    """The leader's replicated map of named items. An instance is valid for a single Raft term.
+    """A replicated map of named items, kept by the leader. An instance is valid for a single Raft term.
 
-    Call `load` first, and never run two `save` calls at once. Below feature level `separate_from`, all items share one
-    document. From that level on, each item has its own document, called a slot: `<name>/0`, `<name>/1` and so on. A
-    removed item leaves an empty, reusable slot, so that a former leader's late save cannot bring the item back.
+    Call `load` first, and never run two `save` calls at once.
+
+    Below feature level `separate_from`, all items share one document. From that level on, each item has its own
+    document, called a slot: `<name>/0`, `<name>/1` and so on. Removing an item empties its slot for reuse. The slot is
+    not deleted, because a former leader's late save could then bring the item back.
     """
 
     def __init__(self, document: Callable[[str], PrivateDocument], name: str, separate_from: int) -> None:
@@ -106,7 +110,7 @@ class PrivateCollection:
 
     @property
     def separate(self) -> bool:
-        """Whether each item is saved in its own slot, rather than in the shared document."""
+        """Whether each item is saved in its own document (a slot), rather than in one shared document."""
         return bool(self._slot_of) or self._shared.feature_level >= self._separate_from
 
     async def load(self) -> dict[str, Item]:
@@ -116,16 +120,17 @@ class PrivateCollection:
         while (saved := await self._load_next_slot()) is not None:
             items |= saved
             self._slot_of |= dict.fromkeys(saved, len(self._slots) - 1)
-        # A former leader's save of a new item may still arrive in the lowest free slot. Put the next new item there
-        # too. Our save then overrides the late one, so the same item cannot end up in two slots.
+        # A former leader may have saved a new item in the lowest free slot (per-item document), and that save may still
+        # arrive. Use the same slot for our next new item. Our save then overrides the late save, so no item can end up
+        # in two slots.
         self._first_free = self._lowest_free()
         return items | self._shared_items
 
     async def save(self, changes: Mapping[str, Item | None]) -> None:
         """Save the items in `changes`. A value of None removes the item.
 
-        If the feature level allows slots, any items in the shared document are first moved to slots, even if `changes`
-        is empty. Raises Unavailable, in which case the caller must save the same names again.
+        Once the feature level allows one document per item, this call first moves all items out of the shared document,
+        even if `changes` is empty. Raises Unavailable, in which case the caller must save the same names again.
         """
         if not self.separate:
             if changes:
@@ -136,7 +141,7 @@ class PrivateCollection:
         if self._shared_items:
             for name, item in self._shared_items.items():
                 await self._save_slot(name, item)
-            # After a crash before this save, the move to slots simply starts again.
+            # Empty the shared document last. After a crash before this point, the items are simply moved again.
             await self._shared.save(*_encode({}))
             self._shared_items = {}
         for name, changed in changes.items():
@@ -158,7 +163,8 @@ class PrivateCollection:
             self._first_free = None
         if self._slot_of[name] == len(self._slots):
             await self._load_next_slot()
-        # If the term changed during the load above, the slot belongs to the new term and would accept this stale save.
+        # Check the term again. A document loaded above after a term change belongs to the new term, and would accept
+        # this stale save.
         if not self.writable:
             raise NoLeader(_NOT_LEADER)
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))

@@ -49,11 +49,11 @@ class LocalStore:
 
     @property
     def deletes(self) -> int:
-        """A number that changes whenever a stream is deleted."""
+        """A counter that increases whenever a stream is deleted or its oldest events are removed."""
         return self._context.memory.deletes
 
     def private_document(self, name: str) -> PrivateDocument:
-        """Return a private document, which this node can save in the store during its current term as leader."""
+        """Return a replicated document for the leader's internal state. It is writable only in the current term."""
         return PrivateDocument(self._context, name)
 
     @property

@@ -29,19 +29,19 @@ PAUSE_FACTOR: Final = 20
 """The pause after an evaluation of the policies is at least this many times as long as the evaluation took."""
 MIN_EVENTS: Final = 1_000
 MIN_FRACTION: Final = 16
-"""To save disk writes, a removal waits until it covers MIN_EVENTS events or 1/MIN_FRACTION of the stream."""
+"""To save disk writes, removal is deferred until MIN_EVENTS events or 1/MIN_FRACTION of a stream can go."""
 
 HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
 
 NOTES_MAX: Final = 10
-"""The maximum number of streams for which a plan explains why old events stay."""
+"""A `RetentionPlan` has a note for each stream whose old events cannot be removed, up to this many streams."""
 
 _log = logging.getLogger("shoal.store")
 
 
 class _Found(NamedTuple):
-    """The events that a policy removes from one stream. `recent` is the first version within the age limit."""
+    """The events that a policy removes from one stream. `recent` is the first version that has not expired."""
 
     stream_id: str
     surplus: Surplus
@@ -59,7 +59,10 @@ class LocalRetention(Retention):
         self._took_s = 0.0
         self._held: dict[str, float] = {}
         self._logged_wait: bool | None = None
-        """Whether the clock was synchronised when `_log_wait` last logged. None unless waiting for the clock."""
+        """Whether the clock was synchronised at the time of the last `_log_wait` message.
+
+        None while retention is not waiting for a reliable clock.
+        """
         self._timer = self._loop.call_later(INTERVAL_S, self._poll)
 
     async def set(
@@ -134,7 +137,7 @@ class LocalRetention(Retention):
             if names := sorted(repr(each.subscription) for each in unsettled if each.held < old_end):
                 return f"subscriptions have not processed them: {', '.join(names)}"
         if end < recent:
-            return "its latest snapshot does not cover them: save a newer one with `shoal snapshot save`"
+            return "its latest snapshot does not cover them: save a newer snapshot with `shoal snapshot save`"
         if end < last:
             until = Exact(before_us - 1)
             later = await self._streams.read(stream_id, end + 1, 1, until=until, consistency="local")
@@ -142,7 +145,7 @@ class LocalRetention(Retention):
                 event = await self._streams.read_event(stream_id, end, consistency="local")
                 return (
                     f"they come after version {end}, which is dated {event.clock_time}. To remove that "
-                    "event together with the old ones, use `shoal scavenge --before-version`"
+                    "event together with the expired events, use `shoal scavenge --before-version`"
                 )
         return None
 
@@ -227,14 +230,14 @@ class LocalRetention(Retention):
         self._timer = self._loop.call_later(pause_s, self._poll)
 
     async def _remove_old(self) -> None:
-        """Enforce the policies. Events that subscriptions protect are removed only if the disk is full."""
+        """Enforce the policies. Events that a subscription still needs are removed only if the disk is full."""
         began = self._loop.time()
         if not await self._remove_surplus(force=False) and self._context.sequencer.disk_full is not None:
             await self._remove_surplus(force=True)
         self._took_s = self._loop.time() - began
 
     async def _remove_surplus(self, *, force: bool) -> int:
-        """Remove the events that exceed the policies. Returns their number."""
+        """Remove the events that are beyond a policy's limits, and return how many were removed."""
         removed, now_s = 0, self._loop.time()
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
         for policy in self._context.memory.state.policies:

@@ -20,7 +20,10 @@ _lenient: Final = ContextVar("lenient", default=False)
 
 @contextmanager
 def allowing_shares() -> Iterator[None]:
-    """Ignore unsupported directory syncs, as on network shares, in this block. Never use it for a node's data."""
+    """Within this context, ignore a file system's inability to sync directories, as on a network share.
+
+    Never use this context for a node's data.
+    """
     token = _lenient.set(True)
     try:
         yield

@@ -41,7 +41,10 @@ async def take_address(address: str) -> list[socket.socket]:
 
 
 def _bind(endpoints: Sequence[_Endpoint], *, missing: bool) -> list[socket.socket]:
-    """Bind a socket to each endpoint. Unassigned IP addresses are skipped, unless `missing` is true."""
+    """Bind a socket to each endpoint.
+
+    An IP address that this machine does not have is bound anyway if `missing` is true, and is skipped otherwise.
+    """
     bound: list[socket.socket] = []
     try:
         for family, endpoint in endpoints:

@@ -45,9 +45,10 @@ class LogRateLimiter(Generic[T]):
         self._repeats: OrderedDict[str, _Repeats[T]] = OrderedDict()
 
     def count(self, line: str, record: T) -> int | None:
-        """Count an occurrence of the message `line`, and return None if it should be suppressed.
+        """Count an occurrence of the message `line`, and return None if the message should be suppressed.
 
-        Otherwise return how many repeats were suppressed since it was last logged. `record` is kept for `calm`.
+        Otherwise return how many repeats were suppressed since the message was last logged. A suppressed `record` is
+        kept, so that the `calm` method can return it later.
         """
         now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
         repeats = self._repeats.pop(kind, None)

@@ -61,7 +61,10 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
 
 
 def prepare_file(path: Path) -> None:
-    """If running as root, create `path` for its directory's owner, before a library can create it owned by root."""
+    """If running as root, create the file `path` and give it to the owner of its directory.
+
+    Call this before a library creates the file, which would then belong to root.
+    """
     if os.geteuid() != 0:
         return
     with suppress(FileExistsError):

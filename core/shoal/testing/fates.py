@@ -75,7 +75,7 @@ def _choose(
 
 
 def _sectors(op: Write | Resize, rng: random.Random) -> int:
-    """A random mask of about a quarter, a half or three quarters of a write's sectors."""
+    """Return a bit mask that randomly selects about a quarter, a half or three quarters of a write's sectors."""
     if isinstance(op, Resize):
         return _WHOLE
     count = len(op.data) // SECTOR
@@ -108,8 +108,8 @@ def _rebuild(
         elif op.size < cached and changes <= sizes_kept:
             del content[op.size :]
         elif op.size < cached:
-            # This truncation was lost. Ignore later writes beyond the truncation point: they went to newly allocated
-            # blocks, which the surviving file does not reference.
+            # The power cut lost this truncation. Ignore later writes beyond the truncation point, because they went to
+            # newly allocated disk blocks that the surviving file does not reference.
             ceiling = op.size if ceiling is None else min(ceiling, op.size)
         cached = op.size
     resize(content, size)

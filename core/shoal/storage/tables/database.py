@@ -20,7 +20,7 @@ _SAFE_FROM = (3, 51, 3)
 STEP_PAGES = 256
 """How many pages are returned to the file system in one step, which takes the writer thread a few milliseconds."""
 LEAST_PAGES = 64
-"""A file starts to shrink only when `surplus_pages` exceeds this number."""
+"""A file starts to shrink only when it has more than this many unneeded free pages (`surplus_pages`)."""
 KEPT_SHARE = 8
 """A file keeps one free page for every KEPT_SHARE used pages, for future rows.
 
@@ -168,7 +168,8 @@ class Database:
     def has_much_free(self) -> bool:
         """Whether the file has enough free pages to make reclaiming them worthwhile.
 
-        A file without auto-vacuum must be copied to shrink, so at least a quarter of its pages must be free.
+        A file without auto-vacuum can shrink only by being copied. That is worthwhile only if at least a quarter of its
+        pages are free.
         """
         least = (
             LEAST_PAGES

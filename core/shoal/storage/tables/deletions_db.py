@@ -32,7 +32,10 @@ DELETION_COLUMNS: Final = "epoch_us, total, known_from, life_from, uncounted"
 FORGET_IDS: Final = 5_000
 """The number of ids removed in one step."""
 _BATCH_IDS: Final = 50
-"""The number of ids per INSERT. A single-row INSERT releases the GIL too briefly for the event loop to run."""
+"""The number of ids per INSERT.
+
+With only one row, an INSERT would release the GIL too briefly for the event loop's thread to run.
+"""
 _UNLIMITED: Final = 2**62
 _SHORT_BYTES: Final = 16
 
@@ -132,15 +135,15 @@ def keep_ids(
             "stored = excluded.stored WHERE excluded.version > version",
             [value for row in batch for value in row],
         )
-    # This call scans all the stream's ids, so make it only if some of them may have expired.
+    # `_forget_ids_of` scans all the stream's deleted ids, so call it only if some of them may have expired.
     if life_from is not None and known_from > 0:
         _forget_ids_of(connection, stream, known_from)
 
 
 def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -> None:
-    """Remove a deleted event's id from `deleted_id`, because a new event reuses the id.
+    """Remove a deleted event's id from the table `deleted_id`, because a new event reuses the id.
 
-    Also add the `deletion` row if it is missing, as it is for a stream deleted at feature level 1. That row preserves
+    A stream that was deleted at feature level 1 has no row in the table `deletion`, so that row is added too. It stores
     the hash from which the stream's hash chain continues.
     """
     connection.execute("DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, _short(event_id)))
@@ -155,7 +158,10 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
 
 
 def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
-    """Remove a batch of a tombstoned stream's saved ids, and finally its `deletion` row. True if more may remain."""
+    """Remove a batch of the event ids kept for a hard-deleted stream, and return whether more may remain.
+
+    The stream's `deletion` row is removed with the last batch.
+    """
     if not has_deletions(connection):
         return False
     if _forget_ids_of(connection, stream):
@@ -178,7 +184,10 @@ def _forget_ids_of(connection: apsw.Connection, stream: int, before: int = _UNLI
 
 
 def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
-    """Remove a batch of the oldest deletion's event ids, once all have expired. Returns whether more may remain."""
+    """Remove a batch of the event ids kept for the oldest stream deletion. Returns whether more may remain.
+
+    Nothing is removed until all ids of that deletion have expired.
+    """
     if not has_deletions(connection):
         return False
     found = connection.execute(
@@ -199,7 +208,10 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
 
 
 def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
-    """Record the highest removed position, overall and for each type and tag. Append conditions need these."""
+    """Record the highest position of a removed event, overall and for each type and tag.
+
+    An append condition uses these positions to tell whether a removed event may have matched.
+    """
     lasts = [("any", "", removed.position)]
     lasts += [("type", name, position) for name, position in removed.types.items()]
     lasts += [("tag", name, position) for name, position in removed.tags.items()]

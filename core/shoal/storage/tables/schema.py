@@ -153,7 +153,7 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
     """,
     "",  # Feature level 2 changes no table. The empty migration locks out releases that lack that level.
-    "",  # feature level 3: also empty, to lock out releases that lack it
+    "",  # Feature level 3 changes no table either. The empty migration makes older releases refuse the file.
 )
 
 TOKENS: Final = "tokens"

@@ -1,7 +1,7 @@
-"""The sizes of a stream's events, summed per block of versions, so that retention need not read events.
+"""Stores the total size of each block of 1,024 events in a stream, so that retention need not read events.
 
-From feature level 2 on, the sums are updated as events are stored. Older blocks have no sum and are estimated
-from the file's average.
+From feature level 2 on, the totals are updated as events are stored. Blocks written before that have no total. Their
+size is estimated from the average size of an event in the file.
 """
 
 from __future__ import annotations
@@ -86,7 +86,10 @@ def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, 
 
 
 class _Sizes:
-    """Estimates the sizes of a stream's events from version `first` to `last`, using the average of each block."""
+    """Estimates the sizes of a stream's events from version `first` to `last`.
+
+    Sizes are stored only as totals for blocks of `BLOCK` events, so each event counts as the average of its block.
+    """
 
     def __init__(self, connection: apsw.Connection, stream: int, first: int, last: int) -> None:
         self._first, self._last = first, last
@@ -101,7 +104,7 @@ class _Sizes:
         self._average = _average(connection) if lacks else 0.0
 
     def _of_one(self, block: int) -> float:
-        """Return the average size of an event in a block."""
+        """Return the average event size in the given block of `BLOCK` consecutive versions."""
         size = self._sums.get(block)
         return self._average if size is None else size / (min(self._last + 1 - block * BLOCK, BLOCK))
 

@@ -1,7 +1,7 @@
-"""The subscriptions in a store's file: applying their changes, on the writer's connection.
+"""Writes subscription changes to a store's file, on the writer's connection.
 
-All subscription states are held in memory, so a busy subscription's row is written once per commit and replay
-needs no SQL. Parked events are written immediately, because they may not fit in memory.
+The state of every subscription is held in memory. A busy subscription's row is therefore written only once per commit,
+and replaying the log needs no SQL. Parked events are written immediately, because they may not fit in memory.
 """
 
 from __future__ import annotations

@@ -23,9 +23,12 @@ SINCE: Final = 4
 """The number of the migration that created the `clock_block` table and the `occurred_us` column."""
 BLOCK: Final = 1_024
 STEP_BLOCKS: Final = 8
-"""The number of older blocks indexed per commit. Indexing that many takes the writer thread a few milliseconds."""
+"""How many blocks of older events each commit adds to the time index.
+
+Indexing that many takes the writer thread a few milliseconds.
+"""
 SCAN_POSITIONS: Final = 20_000
-"""The most positions that one page scans in blocks where each event's time must be checked."""
+"""The most positions that one page of a read scans when it must check each event's time individually."""
 
 _READING_US: Final = (  # SQL version of shoal.model.time.event_time.happened_us
     f"CASE WHEN e.reading_us BETWEEN {FIRST_US} AND {LAST_US} THEN e.reading_us ELSE e.epoch_us END"
@@ -47,8 +50,9 @@ CLOCK_US: Final = _corrected(f"({_READING_US})", "c.value ->> 3", "e.position", 
 HAPPENED_US: Final = f"coalesce(e.occurred_us, {CLOCK_US})"
 """SQL for an event's time as given by its sender, or else `CLOCK_US`. Needs the `occurred_us` column."""
 
-# `clock_block` stores uncorrected times. A clock correction may apply to only part of a block, so widen the block's
-# time range to cover both the corrected and the uncorrected times.
+# SQL for the first and last position of a block, used below to compute the block's time range. `clock_block` stores
+# uncorrected times, and a clock correction may apply to only part of a block. The range is therefore widened to cover
+# both the corrected and the uncorrected times.
 _ENDS: Final = (f"block * {BLOCK}", f"block * {BLOCK} + {BLOCK - 1}")
 _LOWEST_US: Final = _corrected("lowest_us", "min(c.value ->> 3, 0)", *_ENDS)
 _HIGHEST_US: Final = _corrected("highest_us", "max(c.value ->> 3, 0)", *_ENDS)
@@ -62,7 +66,7 @@ COMPARED_BLOCKS: Final = (
     f"SELECT b.*, (SELECT min({_RECORDED_US}) {_OF_BLOCK}), (SELECT max({_RECORDED_US}) {_OF_BLOCK}) "  # noqa: S608
     "FROM clock_block b WHERE b.block > ? ORDER BY b.block LIMIT 10"
 )
-"""SQL that selects the next blocks after a given block, each with its indexed and its actual time range."""
+"""SQL that reads the next rows of the time index, each with the actual time range of the events it covers."""
 
 
 class PositionRange(NamedTuple):
@@ -77,7 +81,10 @@ class PositionRange(NamedTuple):
 
 
 def add_blocks(connection: apsw.Connection, position: int) -> bool:
-    """Index the newly filled blocks and a few older unindexed ones. Returns whether unindexed blocks remain."""
+    """Add the newly filled blocks of `BLOCK` events to the time index, and also a few older blocks.
+
+    Returns whether any older blocks are still missing from the index.
+    """
     if not has_times(connection):
         return False
     full = (position + 1) // BLOCK
@@ -106,7 +113,7 @@ def has_times(connection: apsw.Connection) -> bool:
 
 
 def _known(connection: apsw.Connection) -> tuple[int, int] | None:
-    """Return the first and the last indexed block. All blocks between them are indexed too."""
+    """Return the first and the last block number in the time index, which has no gaps, or None if it is empty."""
     first, last = connection.execute(
         "SELECT (SELECT min(block) FROM clock_block), (SELECT max(block) FROM clock_block)"
     ).fetchone() or (None, None)

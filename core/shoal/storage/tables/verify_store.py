@@ -61,7 +61,7 @@ class Verification(msgspec.Struct):
         return not self.problems
 
     def merge(self, part: Verification) -> None:
-        """Add the counts and problems from the verification of other stores."""
+        """Add the counts and problems of `part` to this result."""
         self.stores += part.stores
         self.streams += part.streams
         self.events += part.events
@@ -209,7 +209,9 @@ class StoreVerifier:
                 for _, name, kept, real in rows:
                     if kept != real:
                         place = f"{self._where}, {table} {name!r}"
-                        self._found.add(place, f"{real} events have it, but the stored count is {kept}")
+                        self._found.add(
+                            place, f"{real} events have this {table}, but the stored count is {kept}"
+                        )
 
     def _positions(self) -> None:
         with self._snapshot() as execute:
@@ -223,7 +225,8 @@ class StoreVerifier:
                 self._where, f"the last event is at position {last}, but the stored head is {head}"
             )
         if removable:
-            return  # removed events leave gaps in the positions
+            # Skip the check for gaps, because removing events legitimately leaves gaps in the positions.
+            return
         expected = 0
         sql = "SELECT position FROM event WHERE position > ? ORDER BY position LIMIT ?"
         for rows in self._slices(sql, (0,), 1):
@@ -259,7 +262,7 @@ class StoreVerifier:
                 base,
             ) in rows:
                 if tombstoned or (deleted is not None and version <= deleted):
-                    continue  # the event is unreadable and awaits removal
+                    continue  # the event is deleted, but its row has not been removed yet
                 if stream != number:
                     number, previous, expected = stream, GENESIS, 0
                 if deleted is not None and expected <= deleted:
@@ -276,7 +279,7 @@ class StoreVerifier:
                 self._found.events += 1
 
     def _times(self) -> None:
-        """Check that every event lies in its block's time range, since queries by time would otherwise miss it."""
+        """Check that the time index covers every event's time. A query by time would miss an uncovered event."""
         block, rows = -1, [()] if has_times(self._connection) else []
         while rows:
             with self._snapshot() as execute:
@@ -343,7 +346,8 @@ class StoreVerifier:
     def _subscriptions(self) -> None:
         if not self._has_subscriptions():
             return
-        # Paging starts before the empty name, so that a row whose name was corrupted to "" is read too.
+        # The constant 0 in the key lets paging start at ("", -1), so that a row whose name was corrupted to "" is read
+        # too.
         sql = (
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"
@@ -411,7 +415,7 @@ def _tags_of(raw: bytes | None) -> set[str]:
     try:
         return set() if raw is None else set(decode_tags(raw))
     except msgspec.MsgspecError:
-        return set()  # the hash chain check has already reported the damage
+        return set()  # the hash chain check has already reported these damaged tags
 
 
 def _pair_hash(tag: str | None, position: int) -> int:

@@ -41,9 +41,9 @@ T = TypeVar("T")
 class BackupHead(msgspec.Struct, frozen=True, array_like=True):
     """The header of a backup file.
 
-    `history` is the id of the backed-up event history. Positions are comparable only under the same id. `base` and
-    `base_name` are the digest and name of the file that an incremental backup continues, and are empty in a full
-    backup.
+    `history` is an id that changes whenever the store may have lost events, for example in a restore. Positions are
+    comparable only under the same id. In an incremental backup, `base` and `base_name` are the digest and name of the
+    preceding file. In a full backup they are empty.
     """
 
     release: str
@@ -78,9 +78,9 @@ _since_decoder = msgspec.msgpack.Decoder(Since)
 
 
 def encode_since(since: Since) -> str:
-    """Encode the starting point as a URL parameter.
+    """Encode the starting point of an incremental backup as a URL parameter.
 
-    If there are too many stores to fit, the smallest are left out and will be backed up in full again.
+    If the parameter would be too long, the smallest stores are left out of it. Those stores are then backed up in full.
     """
     stores = sorted(since.stores, key=lambda store: store.after, reverse=True)
     while True:
@@ -142,7 +142,7 @@ class TrailingDigest:
 
     @property
     def matches(self) -> bool:
-        """Whether the last bytes received are the digest of everything before them."""
+        """Whether the data received so far ends with a correct digest of the preceding bytes."""
         return self.value == self._sum.digest()
 
 

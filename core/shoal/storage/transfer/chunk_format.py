@@ -266,5 +266,8 @@ def digest_of(connection: apsw.Connection, table: str) -> bytes:
 
 
 def whole_digest(state: TransferState, ends: Sequence[TableEnd]) -> bytes:
-    """Return the digest of the whole transfer. It covers the events through the hash stored with each stream."""
+    """Return the digest of the whole transfer.
+
+    The events are covered indirectly, because the stream table contains a hash of each stream's events.
+    """
     return sha256(_encode((state, tuple(ends)))).digest()

@@ -110,7 +110,8 @@ class Compaction:
         if not self._next_generation.acquire(blocking=False):
             return
         if self._free_space.full is not None:
-            # The disk is full, and compaction will free space, so it may use the reserved space.
+            # The disk is full. Delete the file that reserves space for emergencies, because compaction will free more
+            # space.
             self._free_space.release_reserve()
         copy = self._make_copy(appends_need_bytes=self._free_space.appends_need_bytes)
         try:

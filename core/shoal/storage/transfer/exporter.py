@@ -54,8 +54,10 @@ class Exporter:
     """One transfer to one receiver. Call `begin`, `events`, `hold`, `rest` and `close`, in that order.
 
     All methods except `hold` run on a worker thread, one at a time. `hold` blocks WAL truncation until `rest` finishes,
-    so call `close` if the receiver stalls. With `anonymous`, which backups use, the transfer omits the cluster id, the
-    node id, the members, and the secrets of private documents (shoal.store.documents).
+    so call `close` if the receiver stalls.
+
+    Backups set `anonymous`. The transfer then omits the cluster id, the node id, the members, and the secrets in the
+    leader's internal documents (shoal.store.documents).
     """
 
     def __init__(self, engine: Engine, *, anonymous: bool = False) -> None:
@@ -106,7 +108,7 @@ class Exporter:
                     yield chunk
 
     def hold(self) -> None:
-        """Pin the state that was just committed, so that `rest` can read it. Must run on the writer thread.
+        """Pin the state that was just committed, for the `rest` method to send. Must run on the writer thread.
 
         Raises StorageError if a database has uncommitted changes, and TooBusy if a schema has changed since `begin`.
         """
@@ -148,7 +150,7 @@ class Exporter:
 
     @property
     def cursor(self) -> tuple[StoreAt, ...]:
-        """The last event sent from each store, once `rest` has finished. A later transfer can start from there."""
+        """The last event sent from each store, where a later transfer can start. Valid once `rest()` has finished."""
         keys = [store.key for store in self._held.stores]
         return tuple(StoreAt(*key, self._sent.get(key, 0), self._marks.get(key, b"")) for key in keys)
 
@@ -243,7 +245,7 @@ class Exporter:
         return configuration, int(meta["configuration_index"])
 
     def _file(self, store: StoreAt) -> Path:
-        """Return the path of the store's database file, or after `hold` the path that `hold` pinned."""
+        """Return the path of the store's database file. Once `hold` has run, return the path that it recorded."""
         return self._held_files.get(store.key) or self._engine.file_of(*store.key)
 
     def _connection(self, path: Path) -> apsw.Connection:
@@ -259,7 +261,10 @@ class Exporter:
 
 
 def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return a row of the snapshot table. For a private document, omit the metadata, which holds its secrets."""
+    """Return a row of the snapshot table, without any secrets.
+
+    The leader's internal documents are stored as snapshots with secrets in the metadata, so their metadata is omitted.
+    """
     stream_id, *kept, _metadata, _metadata_type, _digest = row
     if not stream_id.startswith(PRIVATE_PREFIX):
         return row

@@ -43,9 +43,10 @@ from shoal.storage.transfer.install import Install, complete, write_intent
 class Importer:
     """One incoming transfer, which may span reconnects and restarts. Use it from one thread at a time.
 
-    `feed` and `finish` raise TransferRefused if the sender must start again from `cursor`, and DiskFull. Both errors
-    leave the databases in use unchanged. After any other error the node must stop. `replaces` names the set of database
-    files to replace (default: the set in use).
+    `feed` and `finish` may raise DiskFull or TransferRefused. TransferRefused means that the sender must start again
+    from `cursor`. Both errors leave the current databases unchanged. After any other error the node must stop.
+
+    `replaces` names the set of database files to replace (default: the current set).
     """
 
     def __init__(
@@ -131,7 +132,7 @@ class Importer:
 
     @contextmanager
     def _refusing(self) -> Iterator[None]:
-        """Translate disk errors and invalid rows into errors that say what to do."""
+        """Convert a full disk to DiskFull, and an invalid row to TransferRefused."""
         try:
             yield
         except (apsw.Error, OSError) as error:
@@ -250,7 +251,7 @@ class Importer:
 
     def _require_complete(self) -> TransferState:
         if self._state is None or not self._complete:
-            raise refused("it is not complete")
+            raise refused("it is not complete, because chunks are missing")
         return self._state
 
     def _verify(self, state: TransferState) -> None:
@@ -292,15 +293,15 @@ class ManifestOnly:
         self._manifest = manifest
 
     def finish(self, journal: Journal) -> tuple[int, int]:
-        """Restart the journal after the manifest's entry, and return that entry's index and term.
+        """Reset the journal to begin after the log entry that the manifest names. Returns its index and term.
 
-        Raises TransferRefused if the journal has already reached the entry. Raises DiskFull, in which case nothing has
-        changed, and OSError, in which case the node must stop.
+        Raises TransferRefused if the journal has already reached that entry. After DiskFull, nothing has changed. After
+        OSError, the node must stop.
         """
         manifest = self._manifest
         if manifest.index < journal.first_index or journal.term_at(manifest.index) == manifest.term:
             raise TransferRefused(
-                f"the journal stays as it is, because it has meanwhile reached entry {manifest.index}"
+                f"the journal stays as it is, because it has meanwhile reached the snapshot's entry {manifest.index}"
             )
         if not journal.has_space_to_reset():
             raise DiskFull(DISK_FULL)

@@ -75,7 +75,8 @@ class Incoming:
     def _insert(self, table: str, rows: Sequence[Any]) -> None:
         self._begin()
         marks = ",".join("?" * self._columns[table])
-        # If the sender deleted an event after sending it and reused its id, REPLACE drops the deleted event.
+        # The sender may have deleted an event after sending it, and then reused the event's id. REPLACE overwrites the
+        # deleted event in that case.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
         with self.connection:  # insert all rows or none
             self.connection.executemany(sql, rows)
@@ -213,7 +214,7 @@ class IncomingStore(Incoming):
         self.commit()
 
     def _remove_deleted(self) -> None:
-        """Remove the events that the sender deleted after sending them, and record their ids as deleted."""
+        """Remove the received events that the sender deleted during the transfer, and record their ids as deleted."""
         meta = self._meta()
         state = StoreState(0, int(meta.get("epoch_us", 0)), int(meta.get("deleted_ids", 0)))
         execute = self.connection.execute

@@ -58,7 +58,7 @@ class IncomingGeneration:
     def catalog(self) -> IncomingCatalog:
         """The catalogue. Raises TransferRefused before `begin`."""
         if self._catalog is None:
-            raise refused("it does not begin with a manifest")
+            raise refused("the transfer does not begin with a manifest")
         return self._catalog
 
     def begin(self, manifest: Manifest) -> None:
@@ -133,7 +133,7 @@ class IncomingGeneration:
         return [StoreAt(*key, *store.last()) for key, store in sorted(self.stores.items())]
 
     def commit_stores(self) -> None:
-        """Commit the stores. The catalogue is committed only when it is complete."""
+        """Commit each store's database, but not the catalogue, which must be complete before it is committed."""
         for store in self.stores.values():
             store.commit()
 
@@ -157,7 +157,7 @@ class IncomingGeneration:
         return missing
 
     def make_durable(self) -> None:
-        """Write everything to the database files, close them, and sync them and their directories."""
+        """Commit and close all databases, and sync their files and directories."""
         paths = [database.path for database in self.databases()]
         for database in self.databases():
             database.make_durable()
@@ -171,9 +171,10 @@ class IncomingGeneration:
                 self._files.sync_dir(each)
 
     def old_stores(self) -> list[StoreKey]:
-        """Return the stores that may have a file among the old databases, which the snapshot replaces.
+        """Return the stores whose old database files must be removed when the Raft snapshot is installed.
 
-        The stores in the snapshot are included too, because the old catalogue may not list a newly created file yet.
+        The result also includes the stores in the snapshot, because the old catalogue may not list a recently created
+        file yet.
         """
         path = self._places.directory(self.replaces) / CATALOG
         if not path.exists():

@@ -24,7 +24,7 @@ HOLLOW = "HOLLOW"
 
 
 class Install(msgspec.Struct, frozen=True, array_like=True):
-    """The intent record for switching from one set of database files to another.
+    """The content of the file `db/INSTALL`, which describes a switch to a new set of database files.
 
     - `generation` is the name of the new set, which is durable up to log entry `index`.
     - `replaces` is the name of the old set.
@@ -41,12 +41,15 @@ class Install(msgspec.Struct, frozen=True, array_like=True):
 
 
 def write_intent(files: Files, places: Places, install: Install) -> None:
-    """Write the intent record, which commits the install. The new files and directories must be durable already."""
+    """Write the file `db/INSTALL`, after which the switch to the new databases survives a crash.
+
+    The new files and directories must be durable already.
+    """
     write_whole(files, places.root / INSTALL, msgspec.msgpack.encode(install))
 
 
 def pending_install(files: Files, places: Places) -> Install | None:
-    """Return the intent record of an unfinished install, or None."""
+    """Return the unfinished install that the file `db/INSTALL` describes, or None if there is no such file."""
     path = places.root / INSTALL
     if not path.exists():
         return None
@@ -70,7 +73,7 @@ def complete(files: Files, places: Places, journal: Journal, install: Install) -
 
 
 def remove_replaced(files: Files, places: Places, install: Install) -> None:
-    """Remove the old database files, and then the intent record."""
+    """Remove the old database files, and then the file `db/INSTALL`, which marks the install as unfinished."""
     root = places.root
     for name, created_index in install.old_stores:
         _remove_database(files, places.of_store(install.replaces, name) / store_file(name, created_index))

@@ -64,7 +64,7 @@ class Copy:
         self._stores: dict[str, int] = {}
 
     def begin(self) -> None:
-        """Plan the copy, and make the journal keep the entries that the copy will lack."""
+        """Plan the copy, and make the journal keep all entries from now on, so that the copy can catch up later."""
         after = self._engine.applied_index
         self._stores = dict(self._engine.created)
         replaces = current_generation(self._files, self._places)
@@ -95,7 +95,7 @@ class Copy:
             self._engine.file_of(*store): self._places.of_store(generation, store[0]) / store_file(*store)
             for store in self._stores.items()
         }
-        # Copy the catalogue last: after a power cut, a partial copy is ignored because it has no catalogue.
+        # The catalogue is copied last. A copy that a power cut interrupts then has no catalogue, and is ignored.
         files[self._engine.catalog.path] = self._places.directory(generation) / CATALOG
         self._clear()
         self._require_space(files)
@@ -205,7 +205,8 @@ class Copy:
 
         The entries are needed until `db/INSTALL` is removed, because a restart would replay them onto the copy.
         """
-        # Clear the plan first, so that `close` cannot remove the copy now in use if the removal below fails.
+        # The copy is now in use. Clear `_install` first, so that `close` cannot remove the copy if `remove_replaced`
+        # fails.
         install, self._install = self._planned, None
         remove_replaced(self._files, self._places, install)
         self._engine.copied_after = MAX_VERSION
@@ -243,7 +244,7 @@ class Copy:
 
     @property
     def _has_intent(self) -> bool:
-        """Whether the intent record exists, so that the next start will use the copy."""
+        """Whether the file `db/INSTALL` exists, which makes the next start switch to the copy."""
         return INSTALL in self._files.names(self._places.root)
 
     @property

@@ -37,7 +37,7 @@ async def follow(
         found += more
         if cursor == before:  # the cursor did not advance, so the loop would never end
             return found
-    # In a filtered read the remaining pages may all be empty, so look for one more item before warning.
+    # Warn about truncation only if another item exists. In a filtered read, the remaining pages may all be empty.
     if is_default and cursor is not None and await follow(read, cursor, 1):
         warn_caller(
             TruncatedReadWarning(

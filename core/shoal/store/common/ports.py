@@ -33,7 +33,7 @@ class Superseded(Exception):
     """The proposal will never be applied, because the leader changed or an entry of a later term replaced it."""
 
     def __init__(self, term: int) -> None:
-        super().__init__(f"superseded in term {term}")
+        super().__init__(f"the proposal was superseded in term {term}")
         self.term = term
 
 
@@ -141,7 +141,8 @@ class Search(msgspec.Struct, frozen=True):
 class Hit(NamedTuple):
     """The first event that matches an append condition.
 
-    A `stream_id` of None means that a removed event, at or before `position`, may have matched.
+    If `stream_id` is None, the match is uncertain: an event at or before `position` may have matched, but has been
+    removed.
     """
 
     position: int
@@ -155,7 +156,10 @@ class Fetcher(Protocol):
     def fetch(
         self, needs: Sequence[Need], done: Callable[[dict[str, ReadSet] | BaseException], None]
     ) -> None:
-        """Read what a log entry needs while that entry is synced to disk. `done` is called on the event loop."""
+        """Read the data needed to evaluate a log entry, and call `done` on the event loop.
+
+        The read runs in parallel with the entry's sync to disk.
+        """
 
     async def first_match(self, search: Search) -> Hit | None:
         """Return the first readable event that matches `search`, or None. Raises Timeout, NotFound."""
@@ -242,7 +246,10 @@ class Queries(Protocol):
     def stream_rows_within(
         self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
     ) -> tuple[list[Row], int | None]:
-        """Like `stream_rows`, but only for times in `span`. Also returns the next version, or None at the end."""
+        """Like `stream_rows`, but return only the events whose time lies in `span`.
+
+        Also returns the version to continue from, or None at the end.
+        """
 
     def removable(self, connection: Any, stream_id: str, low: int, high: int) -> Removable:
         """Return the size, types and tags of a stream's events with versions from `low` to `high`."""
@@ -263,9 +270,9 @@ class Queries(Protocol):
         """
 
     def version_after(self, connection: Any, stream_id: str, position: int) -> int | None:
-        """Return the version of the stream's first event after `position`, even if that event is yet to come.
+        """Return the version of the stream's first event after `position`, or None if the stream is unknown.
 
-        Returns None for an unknown stream.
+        If there is no such event, return the version that the next event will have.
         """
 
     def event_rows(self, connection: Any, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
@@ -310,10 +317,10 @@ class Queries(Protocol):
         version: int | None,
         latest: bool,  # noqa: FBT001 - called through a queue, by position
     ) -> list[Snapshot]:
-        """Return the snapshots saved since the stream was last created, in order of version.
+        """Return the stream's snapshots in order of version, excluding any from before it was last created.
 
-        `version`, if given, selects exactly that version. With `latest`, it is an upper bound instead, and only the
-        latest snapshot is returned.
+        If `latest` is false, `version` selects exactly that version. If `latest` is true, only the latest snapshot at
+        or before `version` is returned. A `version` of None sets no restriction.
         """
 
     def snapshot_sizes(self, connection: Any, stream_id: str) -> dict[int, int]:
@@ -322,7 +329,7 @@ class Queries(Protocol):
     def covering_snapshot(self, connection: Any, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before version `last`, or None.
 
-        A snapshot is ignored if it was saved before the event with the same version was stored.
+        A snapshot that was saved before its version existed is ignored, because it cannot reflect that version's event.
         """
 
     def parked_rows(
@@ -372,8 +379,8 @@ class Reader(Protocol):
     async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on a read connection, which sees only what SQLite has committed. Raises Timeout.
 
-        The query may be run twice. If it has a `Bounds` argument, it must return its rows either directly or as the
-        first item of a tuple.
+        The query may run twice, because a busy reader first tries it with tighter limits. If the query takes a `Bounds`
+        argument, the reader inspects its rows, so return them either directly or as the first item of a tuple.
         """
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:

@@ -12,7 +12,7 @@ from shoal.types import Consistency, Direction, Event, EventFilter, EventsPage, 
 
 
 class ReadsEvents(Protocol):
-    """The part of `shoal.store.api.Streams` that is needed to search for events from 1970."""
+    """The part of `shoal.store.api.Streams` that `check_bounds` uses."""
 
     async def read_events(
         self,

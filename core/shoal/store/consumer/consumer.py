@@ -41,7 +41,7 @@ class Pace:
 
     def __init__(self, options: SubscriptionOptions, least: int = 1) -> None:
         self._lease_ms = options.ack_timeout_ms
-        # The node removes a consumer that makes no call for longer than `consumer_timeout_ms`.
+        # A batch must also finish within `consumer_timeout_ms`, after which the node removes a silent consumer.
         self._allowed_ms = min(options.ack_timeout_ms, options.consumer_timeout_ms)
         self._most = min(LARGEST_BATCH, options.max_in_flight)
         self.least = least
@@ -116,7 +116,7 @@ class Acks:
     async def _send(self, leases: list[str]) -> None:
         """Send the acks for `leases` in one call.
 
-        If any lease has expired, the store rejects the whole call, and only the valid leases stay queued.
+        If any lease has expired, the store rejects the whole call. The acks for the other leases then stay queued.
         """
         try:
             await self._settle(leases)
@@ -252,7 +252,8 @@ class PullingConsumer(Consumer):
             try:
                 lost = await self.keep(leases)
             except NotFound:
-                # The node is too old to support `extend`, or the subscription is gone, which the next pull reports.
+                # Either the node is too old to support `extend`, or the subscription was deleted. The next pull reports
+                # a deletion.
                 lost = set(leases)
             self._buffer = deque(event for event in self._buffer if event.lease not in lost)
         while not self._buffer:
@@ -260,7 +261,10 @@ class PullingConsumer(Consumer):
             await self._fetch()
 
     async def _fetch(self) -> None:
-        """Pull events into the buffer. If the caller is cancelled, the pull continues and serves the next call."""
+        """Pull events into the buffer.
+
+        If the caller is cancelled, the pull continues in the background, and the next `_fetch` uses its result.
+        """
         if self._pulling is None:
             self._pace.consumed(self._now_ms())
             self._pulling = asyncio.create_task(self._pull(), name=f"pull {self.name}")
@@ -301,7 +305,8 @@ class PullingConsumer(Consumer):
     # -- settling --------------------------------------------------------------------------------
 
     async def ack(self, event: Delivered) -> None:
-        # Acks are sent in batches, so LeaseExpired may also name earlier events.
+        # This method sends acks in batches, so it may raise LeaseExpired for an event that was acked in an earlier
+        # call.
         self._check_not_left()
         self._handed = None
         self._acks.add(event.lease)
@@ -318,7 +323,7 @@ class PullingConsumer(Consumer):
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
     ) -> None:
-        # This call first sends the queued acks, so LeaseExpired may also name previously acked events.
+        # This method sends the queued acks first, so it may raise LeaseExpired for one of those events too.
         self._check_not_left()
         self._handed = None
         expired: LeaseExpired | None = None
@@ -377,7 +382,7 @@ class PullingConsumer(Consumer):
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)
             self._pace.least = self._options.pool_size
             while True:
-                # LeaseExpired means that earlier acks came too late. Their events were redelivered, so ignore it.
+                # Ignore LeaseExpired: it only means that some acks came too late and their events were redelivered.
                 with suppress(LeaseExpired):
                     await self._fill()
                 events = list(self._buffer)

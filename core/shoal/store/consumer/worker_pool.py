@@ -32,7 +32,7 @@ class Settler(Protocol):
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the leases may have expired, because the store has received no ack or extension in time."""
+        """Whether the leases may have expired, because they were not renewed in time by an ack or an extension."""
 
     async def ack(self, event: Delivered) -> None: ...
     async def nack(self, event: Delivered, *, reason: str) -> None: ...
@@ -109,7 +109,8 @@ class Pool:
         ]
         try:
             self._lost.update(await self._settler.keep(kept) if kept else ())
-        except ShoalError as error:  # handlers continue; if the error is permanent, their acks will raise it
+        # Let the handlers continue. If the error is permanent, acking their events will raise the same error.
+        except ShoalError as error:
             _log.info("subscription %r: the leases could not be extended: %s", self._settler.name, error)
             if self._settler.is_overdue:
                 self._lost.update(kept)
@@ -165,8 +166,9 @@ class Pool:
                 await self._settler.nack(event, reason=reason_of(failure))
         except LeaseExpired:
             _log.warning(
-                "subscription %r: the lease on %s@%d or an earlier event expired, so it was redelivered. If handlers "
-                "need more than %d ms, increase max_work_ms; if they block the event loop, use asyncio.to_thread",
+                "subscription %r: the lease on %s@%d or an earlier event expired, so that event was redelivered. "
+                "If handlers need more than %d ms, increase max_work_ms; "
+                "if they block the event loop, use asyncio.to_thread",
                 *(self._settler.name, escape_controls(event.stream_id), event.version, self._max_work_ms),
             )
 

@@ -72,7 +72,8 @@ class CommandQueue:
             taken, term = self.lanes.take(self._conditions.is_current), consensus.term
             # Commands that a follower forwarded in an earlier term are dropped, because the follower will resend them.
             return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
-        # A newly elected leader that is not ready to serve has nobody to forward to, so its commands stay queued.
+        # If this node was just elected but is not ready to serve, it must not forward to itself. Its commands stay
+        # queued.
         leader = consensus.leader if consensus.role != "leader" else None
         if leader is not None and self._forwarding.may_forward(consensus.term):
             batch = self._own_only(self.lanes.take(None))

@@ -23,7 +23,7 @@ from shoal.types import Condition
 
 RETRY_S = 0.01
 DECIDE_MS = 5_000
-"""How long a search waits for this node to catch up, if the condition names a position that the node lacks."""
+"""How long to wait for this node to catch up if an append condition names a position beyond the local head."""
 _NO_STORE = -1
 
 _log = logging.getLogger(__name__)
@@ -58,7 +58,8 @@ class Conditions:
         memory = self._stores.get(pending.command.store)
         after = _condition(pending).after
         if memory is None or not self._consensus.serves:
-            # Record a placeholder result that forces a search, in case this node later proposes the append itself.
+            # Only the leader checks conditions against the database. Store a result that is already stale, so that this
+            # node runs the check if it becomes leader and proposes the append.
             pending.checked = Checked(None, 0, after, _NO_STORE)
             self._lanes.put(pending, limit)
         elif memory.base <= after <= memory.state.position:  # only events in memory can match
@@ -69,7 +70,7 @@ class Conditions:
             self._search(pending)
 
     def is_current(self, pending: Pending) -> bool:
-        """Return whether the append's search result is still valid. If it is not, start a new search."""
+        """Return whether the database search for the append's condition is still valid. If not, search again."""
         memory = self._stores.get(pending.command.store)
         checked = pending.checked
         if memory is None or checked is None:
@@ -79,7 +80,8 @@ class Conditions:
         elif checked.hit is None:
             holds = checked.after >= memory.base
         elif checked.hit.stream_id is None:
-            holds = True  # the match is a removed event, so no later delete can change the result
+            # The condition matched an event that is already removed, so no later delete can change the result.
+            holds = True
         else:
             holds = memory.is_readable(checked.hit.stream_id, checked.hit.version, checked.deletes)
         if not holds:
@@ -116,7 +118,7 @@ class Conditions:
         command, condition = pending.command, _condition(pending)
         memory = self._stores.get(command.store)
         if memory is not None and condition.after > memory.state.position:
-            # The client may have got this position from a follower that applied the entry before this leader did.
+            # The client may have read `condition.after` from a follower that applied the entry before this leader did.
             index = await self._consensus.read_index(confirmed=True)
             await self._until_applied(index, DECIDE_MS)
             memory = self._stores.get(command.store)
@@ -145,7 +147,10 @@ def proposed_command(pending: Pending) -> Command:
 
 
 async def look_up(stores: Mapping[str, StoreMemory], fetcher: Fetcher, command: Append) -> Checked | None:
-    """Search the database for a match of a committed append's condition, retrying until the search succeeds."""
+    """Search the database for an event that matches the condition of `command`, a committed append.
+
+    A search that fails is retried until it succeeds.
+    """
     condition = command.condition
     while condition is not None and (memory := stores.get(command.store)) is not None:
         if condition.after >= memory.base:

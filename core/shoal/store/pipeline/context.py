@@ -95,7 +95,7 @@ class StoreContext:
         self.parked = parked
         """Returns how many parked events the database has for each subscription."""
         self.history = history
-        """Returns the id of the history that the store's positions belong to."""
+        """Returns the current value of `Store.history`, an id that changes whenever the store may have lost events."""
         self.clock_state = clock_state
         """Returns the node's clock reading, and how reliable that reading is."""
         self.folds = ReadLimiter(
@@ -147,7 +147,10 @@ class StoreContext:
         return ShuttingDown(f"store {self.name!r} is closed")
 
     def submit(self, command: Command, stream_id: str, size: int) -> asyncio.Future[Any]:
-        """Queue a command in its stream's partition. Raises errors of `Sequencer.submit` and `require_leader`."""
+        """Queue a command in the partition that `stream_id` hashes to.
+
+        Raises the errors of `Sequencer.submit` and `require_leader`.
+        """
         self._require_open()
         self.leadership.require_leader()
         lane = partition_hash(stream_id.encode(), self._partitions)
@@ -183,8 +186,9 @@ class StoreContext:
     ) -> T:
         """Call `read` at the given consistency level. Raises the errors of `read_barrier` and of `read`.
 
-        To save time, `read` runs while the read index is being requested, and runs again if this node was behind. The
-        two are not overlapped if this node was behind on the previous read, or if `in_memory` says that `read` is fast.
+        To save time, `read` normally runs while the read index is being requested. It runs again if the index shows
+        that this node was behind. The read index is awaited first in two cases: this node was behind on the previous
+        read, or `in_memory` says that `read` is fast.
         """
         if self._needs_no_barrier(consistency):
             return await read()
@@ -232,10 +236,13 @@ class StoreContext:
                 await asyncio.sleep(ASK_AGAIN_S)
 
     async def require_history(self, history: str) -> None:
-        """Raise OtherHistory unless `history` equals this store's history id. Also raises `read_barrier` errors."""
+        """Raise OtherHistory unless `history` equals the current id `Store.history`.
+
+        A different id means that the caller's saved positions may be invalid. Also raises the errors of `read_barrier`.
+        """
         if history == self.history():
             return
-        # This node may lag behind the node from which the client got the history id.
+        # Catch up and compare again, because the client may have got `history` from a node that is ahead of this node.
         await self.read_barrier("linearizable")
         self._require_open()
         if history != self.history():

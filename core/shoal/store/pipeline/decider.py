@@ -129,7 +129,10 @@ class _View:
 
 
 class Decider:
-    """Evaluates committed log entries, holds the stores' in-memory state, and reports to `catalog_changed`."""
+    """Evaluates committed log entries, and holds the in-memory state of all stores.
+
+    Changes of the catalogue are reported to the `catalog_changed` callback.
+    """
 
     def __init__(self, applier: Applier) -> None:
         self._applier = applier
@@ -168,7 +171,7 @@ class Decider:
         self.committed = None
         for name, position in positions.items():
             found = self.stores.get(name)
-            # Skip a store that was dropped and created again after entry `index`.
+            # A store created after entry `index` only shares its name with the committed store, so skip it.
             if found is not None and index >= found.since:
                 found.forget(index, position)
 

@@ -113,7 +113,10 @@ class Forwarding:
         return len(self._sent) >= WAITING_MAX or self._bytes >= WAITING_BYTES
 
     def may_forward(self, term: int) -> bool:
-        """Whether new commands may be forwarded. They must not overtake unresolved ones from an earlier term."""
+        """Whether new commands may be forwarded.
+
+        They must wait while too many commands are in flight, or while a command from an earlier term has no result.
+        """
         oldest = next(iter(self._sent.values()), None)
         return not self.full and (oldest is None or oldest.term == term)
 
@@ -162,7 +165,10 @@ class Forwarding:
         return Forward(term, self._instance, _encode(items))
 
     def take_applied(self, origins: Sequence[Origin]) -> dict[int, Pending]:
-        """Remove and return the waiting commands that an applied entry contains, keyed by index within the entry."""
+        """Remove and return the commands that this node forwarded and that appear in an entry's `origins`.
+
+        The result maps each command's index within the entry to the command.
+        """
         found: dict[int, Pending] = {}
         for origin in origins:
             if origin.node_id == self._node_id and origin.number in self._sent:
@@ -213,7 +219,10 @@ def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
 
 
 class _AcceptedNumbers:
-    """The command numbers accepted from one follower process. All numbers up to `forgotten` count as accepted."""
+    """The command numbers that the leader has accepted from one follower process.
+
+    Only recent numbers are stored. Every number up to `self.forgotten` is assumed to have been accepted.
+    """
 
     def __init__(self) -> None:
         self.numbers: OrderedDict[int, None] = OrderedDict()
@@ -245,7 +254,7 @@ class Taken:
             self._term = forward.term
             self._instances.clear()
         accepted = self._instances.setdefault((sender, forward.instance), _AcceptedNumbers())
-        # The least recently used instance is forgotten first.
+        # Keep the follower processes in LRU order, so that the one that has been silent longest is evicted first.
         self._instances.move_to_end((sender, forward.instance))
         while len(self._instances) > INSTANCES_MAX:
             self._instances.popitem(last=False)

@@ -16,7 +16,7 @@ from shoal.store.common.ports import Hit
 
 ENTRY_COMMANDS = 4_096
 ENTRY_BYTES = 256 * 1024
-"""No more commands are added to an entry of this size. Large entries cost memory, and delay the later entries."""
+"""The size at which a log entry takes no more commands. A large entry costs memory and delays later entries."""
 QUEUED_BYTES = 64 * 1024 * 1024
 
 
@@ -121,7 +121,7 @@ class Lanes:
         self._held.setdefault(pending.key, {})[pending] = None
 
     def release(self, pending: Pending) -> None:
-        """Queue a command that was held."""
+        """Make a command available to `take`, after `hold` has set it aside."""
         if self.drop(pending):
             self._bytes += pending.size
             self._append(self._queues.setdefault(pending.key, deque()), pending)
@@ -138,9 +138,10 @@ class Lanes:
         return True
 
     def take(self, is_current: Callable[[Pending], bool] | None) -> list[Pending]:
-        """Take commands for the next entry from every lane in turn.
+        """Take commands for the next log entry from every lane in turn.
 
-        An append is held back if `is_current` reports that the database search for its condition is stale.
+        `is_current` tells whether the check of an append's condition is still valid. If it is not, the append is held
+        back.
         """
         batch: list[Pending] = []
         size = 0
@@ -238,9 +239,10 @@ class Lanes:
 def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
     """Return whether a command must wait for the next entry, so that replaying this entry gives the same result.
 
-    `remade` lists the stores that this entry creates or drops. Their commands wait, or they would read the old store.
-    `deleting` lists the stores in which this entry deletes a stream. Their conditional appends wait, because the delete
-    could hide the event that matched the condition.
+    `remade` lists the stores that this entry creates or drops. A command for such a store waits, because it would
+    otherwise be evaluated against the store as it was before the entry. `deleting` lists the stores in which this entry
+    deletes a stream. A conditional append to such a store waits, because the delete could hide the event that matched
+    the condition.
     """
     if command.store in remade:
         return True

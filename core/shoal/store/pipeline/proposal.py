@@ -55,8 +55,8 @@ class InFlight(msgspec.Struct, eq=False):
 def needs_space(command: Command) -> bool:
     """Return whether the command must be refused while the disk is full.
 
-    A full disk still accepts commands that free space, acks and nacks, appends to system streams (which record
-    removals), and saves of private documents (which alarms need to report the full disk).
+    Acks, nacks and commands that free space are still accepted. So are appends to system streams, because they record
+    removals. The leader may also save its internal documents, because alarms need them to report the full disk.
     """
     if isinstance(command, AppendAndSave):
         return not command.urgent
@@ -85,7 +85,10 @@ def make_proposal(
 
 
 def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
-    """Return the timestamps for a new entry. Log when the clock and event times begin or cease to disagree."""
+    """Return the timestamps for a new entry.
+
+    A message is logged when event timestamps start to deviate from the wall clock, and when they agree again.
+    """
     reading_us = (reading := clock.wall()).epoch_us
     latest_us = max((memory.state.epoch_us for memory in decider.stores.values()), default=0)
     times = event_time.stamp(reading, clock.monotonic_ms(), decider.time_us)

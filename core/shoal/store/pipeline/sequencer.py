@@ -190,7 +190,7 @@ class Sequencer:
             self._loop.call_later(SWEEP_MS / 1_000, self._sweep)
 
     def expire(self, now: float) -> None:
-        """Fail overdue commands. Queued commands were not applied, but proposed commands may still be applied."""
+        """Fail the commands whose deadline has passed. A command that was already proposed may still be applied."""
         for pending in () if self._in_flight is None else self._in_flight.waiting:
             if pending.deadline_ms <= now:
                 pending.fail(unknown_outcome())
@@ -352,7 +352,7 @@ class Sequencer:
         self._wake()
 
     def _decide_those_before(self, index: int) -> None:
-        """Apply the committed entries before `index`, for example a membership change that came in between."""
+        """Apply the committed entries that precede entry `index`, such as a membership change."""
         while self.committed_entries and self.committed_entries.next_index < index:
             entry = self.committed_entries.take()
             decidable, _ = committed_entry(entry, self._forwarding.take_applied)
@@ -380,7 +380,10 @@ class Sequencer:
         self._moved.set()
 
     def _disk_full(self, batch: list[Pending], error: DiskFull) -> None:
-        """Fail the commands that need disk space, and propose the others once more using the reserved space."""
+        """Handle a batch that could not be written because the disk is full.
+
+        Commands that need disk space fail. The others are proposed once more, using the space reserved for emergencies.
+        """
         again: list[Pending] = []
         for pending in batch:
             if needs_space(pending.command) or pending.second_attempt:

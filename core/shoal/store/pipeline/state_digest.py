@@ -19,7 +19,7 @@ _encode = msgspec.msgpack.Encoder().encode
 def digest_of(stores: Mapping[str, StoreMemory]) -> int:
     """Return a digest of each store's position, latest timestamp, subscriptions and count of deleted ids.
 
-    At feature level 1 no deleted ids are kept, so the digest is the same as in the first release.
+    At feature level 1 no deleted ids are kept, so the digest matches what a node of shoal's first release computes.
     """
     whole = [
         (
@@ -43,6 +43,6 @@ def check(expected: StateDigest, stores: Mapping[str, StoreMemory]) -> None:
         )
         raise StateDiverged(
             f"after entry {expected.index} this node's state ({held}) has the digest {own:016x}, but the leader has "
-            f"{expected.digest:016x}: the databases are set aside at the next start and copied again from the leader. "
-            "If this error recurs, remove this node and add it again"
+            f"{expected.digest:016x}: at the next start, the databases will be set aside and copied again "
+            "from the leader. If this error recurs, remove this node and add it again"
         )

@@ -83,7 +83,7 @@ class StoreMemory:
         """The number of deletes applied since the node started. Removing a stream's oldest events also counts."""
         self._cuts: deque[tuple[int, Removed]] = deque()
         self.removed = NOTHING_REMOVED
-        """The types and tags of the events whose removal SQLite has not committed yet. Append conditions need them."""
+        """The types and tags of removed events, for checking append conditions until SQLite commits the removal."""
         self.revisions: dict[str, int] = {}
         """Maps each document that was saved since the node started to its latest revision (shoal.store.documents)."""
 
@@ -98,7 +98,7 @@ class StoreMemory:
         return self._heads[stream_id]
 
     def learn(self, stream_id: str, head: Head | None) -> None:
-        """Cache a stream head that was read for a log entry. Only the sequencer may call this method."""
+        """Cache a stream head that was read from SQLite to evaluate a log entry. Only the sequencer may call this."""
         self._heads.setdefault(stream_id, head)
 
     def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
@@ -110,7 +110,10 @@ class StoreMemory:
             self._heads.setdefault(stream_id, head)
 
     def trim(self) -> None:
-        """If the cache is full, evict the heads that SQLite has committed. No log entry may be in flight."""
+        """If the cache is full, evict the stream heads that SQLite has committed.
+
+        Do not call this while a log entry is in flight, because that entry may rely on the cached heads.
+        """
         if len(self._heads) > HEADS_CACHED:
             self.times_trimmed += 1
             self._heads = {
@@ -146,7 +149,10 @@ class StoreMemory:
             self._change_subscription(change)
 
     def report_rows(self) -> None:
-        """Pass an entry's new rows to `feed` in one call. A call per row would double the cost of an append."""
+        """Pass an entry's new rows to the listener `self.feed`, all in one call.
+
+        One call per row would double the cost of an append.
+        """
         if self._unreported and self.feed is not None:
             rows, self._unreported = self._unreported, []
             self.feed.appended(rows)
@@ -179,7 +185,10 @@ class StoreMemory:
         self.base = max(self.base, position)
 
     def _forget_deletes(self, index: int) -> None:
-        """Stop tracking committed deletes. `_hidden` is replaced, because running reads still need the old one."""
+        """Stop tracking the deletes that SQLite has committed.
+
+        `_hidden` is replaced rather than modified, because reads in progress still use the previous dictionary.
+        """
         while self._deletes and self._deletes[0][0] <= index:
             _, stream_id = self._deletes.popleft()
             self._deleted[stream_id] -= 1
@@ -197,7 +206,10 @@ class StoreMemory:
         return row[VERSION] < self._hidden.get(row[STREAM_ID], 0)
 
     def readable_now(self) -> Callable[[list[Row]], list[Row]]:
-        """Return a filter that drops the rows of the deletes that are uncommitted now, even after they commit."""
+        """Return a function that filters out the rows hidden by the currently uncommitted deletes.
+
+        The function keeps working after SQLite has committed those deletes.
+        """
         hidden = self._hidden
         return (
             (lambda rows: [row for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)])
@@ -211,7 +223,10 @@ class StoreMemory:
         return {name: head for name, head in heads.items() if head is not None}
 
     def hidden(self) -> Mapping[str, int]:
-        """Map each stream with an uncommitted delete to its first readable version. The mapping may grow later."""
+        """Map each stream with an uncommitted delete to its first readable version.
+
+        The result is not a copy, so later deletes may add to it.
+        """
         return self._hidden
 
     def is_readable(self, stream_id: str, version: int, deletes: int) -> bool:
@@ -247,9 +262,10 @@ class StoreMemory:
         return found[0][POSITION] if found else None
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """Return the last position beyond `after` at which a removed event may have matched `query`, or None.
+        """Return the last position at which a removed event may have matched `query`.
 
-        Only removals that SQLite has not committed count.
+        Returns None unless that position is greater than `after`. Only removals that SQLite has not committed yet are
+        considered.
         """
         position = last_match(query, self.removed.last_of)
         return position if position > after else None

@@ -41,7 +41,10 @@ class AggregateRequest(NamedTuple):
 
 
 class Aggregation:
-    """Computes one aggregate, entering the context manager `turn()` for each page. Raises InvalidRequest."""
+    """Computes one aggregate, a page of events at a time. Raises InvalidRequest.
+
+    Each page is processed inside `async with turn()`, which lets the caller limit concurrent aggregations.
+    """
 
     def __init__(
         self,
@@ -77,7 +80,7 @@ class Aggregation:
     async def snapshot_among(self, snapshots: Snapshots, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before version `last`, using only the public store interface.
 
-        A snapshot is ignored if it was saved before the event with the same version was stored.
+        A snapshot that was saved before its version existed is ignored, because it cannot reflect that version's event.
         """
         for snapshot in reversed(await snapshots.list(stream_id, consistency=self._consistency)):
             if snapshot.version <= last:
@@ -100,7 +103,8 @@ class Aggregation:
         if until_us is None:
             return last, last
         begins_at = first.begins_at
-        # The times of removed events are unknown, but they all happened before the first remaining event arrived.
+        # Removed events have no known times. Only from `certain_us` on, when the first remaining event had arrived, is
+        # it certain that they had all happened.
         certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
@@ -148,7 +152,8 @@ class Aggregation:
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
-        # Without a snapshot to start from, the stream's first events are required. A right fold never has one.
+        # A fold that does not start from a snapshot needs the stream's first events. A right (backward) fold never uses
+        # a snapshot.
         if at is None or direction == "backward":
             if page.begins_at is not None:
                 raise BeginningRemoved(stream_id, page.begins_at)

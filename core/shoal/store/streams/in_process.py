@@ -118,10 +118,10 @@ class InProcessStreams(Streams):
         history: str | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        """Yield the events of `tail` in small pages, as pairs of (events, head). The caller may clear each list.
+        """Like `tail`, but yield small pages as pairs of (events, head). The caller may clear each `events` list.
 
-        `head` is the store's last position if the page reaches it, and None otherwise. `consistency` applies only to
-        the read that validates `selection.since`.
+        `head` is the store's last position if the page reaches that position, and None otherwise. `consistency` applies
+        only to the read that validates `selection.since`.
         """
 
     async def read_event(

@@ -57,13 +57,14 @@ def check_removal(
 def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
     """Return the version of the first event that happened at or after `before_us`, or None.
 
-    If a trusted clock shows that an event arrived before its stated time, the time of arrival is used instead.
+    A client may have dated an event later than its arrival. If a trusted clock shows this, the time of arrival is used.
     """
     now_us, quality = clock.reading
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
         trust = now_us, clock.since_us
-    # This node's clock is not trusted, so the clients' event times are used unless they are far in the future.
+    # This node's clock is not trusted. Use each event's time as the client gave it, unless that time is far in the
+    # future.
     else:
         trust = None if quality == "unknown" else max(now_us, before_us) + MAX_CLOCK_LAG_US, MAX_VERSION
     return next(

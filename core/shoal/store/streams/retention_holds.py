@@ -28,7 +28,8 @@ RECORDED_AT_ONCE: Final = 1_000
 class Backlog(NamedTuple):
     """The events of a stream that a subscription has yet to process.
 
-    `first` is the version of the first such event. `held` is the first version that is still protected from removal.
+    `first` is the version of the first such event. `held` is the first version that the subscription still protects
+    from removal, since that protection is limited in time.
     """
 
     subscription: str
@@ -37,9 +38,10 @@ class Backlog(NamedTuple):
 
 
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
-    """Return the current time if the subscription has stalled for too long to protect old events, else None.
+    """Return the current time if the subscription's protection of old events has expired, and otherwise None.
 
-    The result is None while the clock is not trusted, so that a clock jump cannot end the protection.
+    The protection expires when the subscription has stalled for too long. It never expires while the clock is
+    untrusted, so that a clock jump cannot end it.
     """
     now_us = context.steady_us()
     if now_us is None:
@@ -106,7 +108,8 @@ def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:
 async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int) -> None:
     """Durably record in a system stream that subscriptions will miss the versions below `end`.
 
-    On a full disk, the record uses the reserved space. Raises DiskFull if that fails too; nothing may then be removed.
+    On a full disk, the record uses the space reserved for emergencies. Raises DiskFull if that fails too. The caller
+    must then not remove the events.
     """
     for start in range(0, len(lost), RECORDED_AT_ONCE):
         part = lost[start : start + RECORDED_AT_ONCE]

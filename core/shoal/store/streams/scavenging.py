@@ -30,7 +30,7 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
         )
         if (found := first_recent(rows, before_us, context.clock_state())) is not None:
             return found
-        # Start with one row and grow from there, because the first row is nearly always the result.
+        # Double the page size. It starts at one row, because the first row is nearly always the event sought.
         count = min(2 * count, context.limits.page_events)
     return None
 

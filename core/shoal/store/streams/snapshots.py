@@ -81,7 +81,7 @@ class LocalSnapshots(Snapshots):
         return await self._find(stream_id, None, consistency, latest=False)
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
-        """Map the version of each of the stream's snapshots to its size in bytes, without a read barrier."""
+        """Map the version of each of the stream's snapshots to its size in bytes. Awaits no read barrier."""
         context = self._context
         payload.check_stream_id(stream_id, context.limits)
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)

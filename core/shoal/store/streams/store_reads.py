@@ -48,7 +48,10 @@ async def read_forward(
 async def read_backward(
     context: StoreContext, selection: EventFilter, after: int | None, count: int
 ) -> EventsPage:
-    """Return a page of the selected events, going backward from before position `after` (None: from the end)."""
+    """Return a page of the selected events in descending order of position.
+
+    The page starts just below position `after`, or at the end of the store if `after` is None.
+    """
     memory = context.memory
     head, base, deletes = memory.state.position, memory.base, memory.deletes
     high = head if after is None else min(after - 1, head)

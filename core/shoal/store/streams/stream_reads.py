@@ -48,7 +48,8 @@ async def read_page(
             context.queries.stream_rows, stream_id, low, min(high, edge), bounds
         )
         rows = _join(stored, in_tail, edge - low + 1, count, backward=backward, last=min(high, edge))
-    if in_tail:  # A page that comes entirely from SQLite is already within the byte limit.
+    # Apply the byte limit again if rows from memory were added. The SQLite query has applied it only to its own rows.
+    if in_tail:
         rows, _ = take(rows, page_bytes)
     return _stream_page(stream_id, head, rows, low, backward=backward)
 
@@ -63,7 +64,10 @@ async def read_page_within(
     when: Span,
     backward: bool,
 ) -> StreamPage:
-    """Like `read_page`, but only for events in the time range `when`. A short page does not mean the end."""
+    """Like `read_page`, but return only events in the time range `when`.
+
+    A page may have fewer events than requested even though more follow.
+    """
     memory = context.memory
     head = await live_head(context, stream_id)
     low, high = _version_range(head, start, backward=backward)
@@ -138,7 +142,8 @@ async def tail_stream(
         head = context.memory.state.position
         try:
             page = await read(context, stream_id, version, count, page_bytes, backward=False)
-        # Keep waiting, because the stream may be created later. After a hard delete, StreamTombstoned ends the tail.
+        # Keep waiting, because the stream may be created later. A hard delete raises StreamTombstoned instead, which
+        # ends this generator.
         except StreamNotFound:
             yield [], head
             continue
@@ -157,7 +162,7 @@ def _version_range(head: Head, start: int | None, *, backward: bool) -> tuple[in
 
 
 def _last_stored(memory: StoreMemory, stream_id: str, head: Head) -> int:
-    """The last version that must be read from SQLite."""
+    """Return the stream's last version that must be read from SQLite. Later versions are in memory."""
     first = memory.tail.first_version(stream_id)
     return head.version if first is None else first - 1
 

@@ -158,8 +158,8 @@ class LocalStreams(InProcessStreams):
         count = size = 0
         for write in writes:
             stream_id = write.stream_id
-            # Skip validating the stream id if the stream was recently appended to. Always validate the id of a system
-            # stream, because clients may not append to those.
+            # A stream with rows in memory has a valid id, so skip the check. System streams are always checked, because
+            # clients may not append to them.
             if (
                 type(stream_id) is not str
                 or stream_id not in memory.tail
@@ -366,7 +366,7 @@ class LocalStreams(InProcessStreams):
         consistency: Consistency | None = None,
         patterns: tuple[str, ...] = (),
     ) -> Event:
-        # The HTTP layer passes `patterns` to search only the streams that a token may read.
+        # The `patterns` argument is for the HTTP layer, which limits the search to the streams that a token may read.
         context = self._context
         payload.check_event_id(event_id, context.limits)
         if stream_id is not None:

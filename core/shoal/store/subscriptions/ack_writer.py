@@ -32,17 +32,20 @@ class AckWriter:
 
     @property
     def idle(self) -> bool:
-        """Whether no command is requested or in flight."""
+        """Whether no `Settle` command is waiting to be submitted, and none is in flight."""
         return self.requested is None and self.in_flight is None
 
     def request(self) -> asyncio.Future[int]:
-        """Return the future of the next command."""
+        """Request another `Settle` command, and return a future for the checkpoint that it will store."""
         if self.requested is None:
             self.requested = asyncio.get_running_loop().create_future()
         return self.requested
 
     def submit(self, settlement: Settlement) -> asyncio.Future[Any]:
-        """Submit the requested command. Raises ShoalError if it is refused. Call `finish` in either case."""
+        """Submit the `Settle` command that `request` asked for.
+
+        Raises ShoalError if the command is refused. Call `finish` afterwards, even after an error.
+        """
         self.in_flight, self.requested = self.requested, None
         command = Settle(
             self._context.name,
@@ -57,7 +60,7 @@ class AckWriter:
         return self._context.submit(command, self._name, _size(settlement))
 
     def finish(self, checkpoint: int, error: BaseException | None) -> None:
-        """Give the checkpoint, or the error, to the callers that wait for the command in flight."""
+        """Complete the future of the `Settle` command in flight, with `error` if given and else with `checkpoint`."""
         waiting, self.in_flight = self.in_flight, None
         if waiting is None:
             return
@@ -69,7 +72,7 @@ class AckWriter:
             fail(waiting, error)
 
     def stop(self, error: ShoalError) -> None:
-        """Cancel the requested command, and give the error to the callers that wait for it."""
+        """Cancel the `Settle` command that is not submitted yet, and fail its waiting callers with `error`."""
         waiting, self.requested = self.requested, None
         if waiting is not None:
             fail(waiting, error)

@@ -143,7 +143,7 @@ class Dispatcher:
         return self._calls.begin(consumer)
 
     def _expire(self) -> None:
-        """End expired leases and retry delays, and remove consumers that have timed out."""
+        """Process the timeouts that are due: of leases, of retry delays, and of consumers, which are removed."""
         for consumer in self.delivery.expire(self._context.now_ms()):
             self._calls.end(consumer, timed_out=True)
         item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
@@ -157,7 +157,7 @@ class Dispatcher:
             )
 
     def leave(self, consumer: str, *, lost: bool = False) -> None:
-        """Remove a consumer. Other consumers get its events at once, and its open call ends."""
+        """Remove a consumer and end its pull or push call. Its leased events go to other consumers at once."""
         self._calls.end(consumer)
         self.delivery.leave(consumer, self._context.now_ms(), lost=lost)
         self._replicate()
@@ -183,7 +183,7 @@ class Dispatcher:
                 self._expire()
                 batch = await self._next_batch(consumer, count)
             finally:  # Wake the other waiting consumers even if this call failed or was cancelled.
-                # Leasing an event again may have raised its failure count, which must be replicated.
+                # Redelivering an event may have increased its failure count, so replicate any such change.
                 self._replicate()
                 self._wake_or_listen()
                 self._set_timer()
@@ -222,16 +222,17 @@ class Dispatcher:
             items = await self._lease_next(delivery, consumer, count)
             if not items:
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
-                    # Replicate even `lazy` acks now, because the consumer gets no more events until they are stored.
+                    # Replicate the acks now even if `ack_durability` is `lazy`, because the consumer gets no more
+                    # events until they are stored.
                     self._replicate_soon()
                 break
             batch = await self._load_batch(delivery, items)
         return batch
 
     async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
-        """Read from the source until events can be leased to `consumer`, and return the leased items.
+        """Read the subscription's events until some can be leased to `consumer`, and return the leased items.
 
-        The result is empty if the source is exhausted or the limit on outstanding events is reached.
+        The result is empty if there are no more events, or if the limit on outstanding events is reached.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -249,7 +250,10 @@ class Dispatcher:
             wanted = count
 
     async def _load_batch(self, delivery: Delivery, items: Sequence[Item]) -> list[Delivered]:
-        """Load as many leased events as fit in memory, and release the other leases (all, on an error or reset)."""
+        """Load as many of the leased events as fit in memory, and release the leases of the others.
+
+        After an error or a reset of the subscription, all the leases are released.
+        """
         batch: list[Delivered] = []
         try:
             rows = await self._rows_of(delivery, items)
@@ -281,7 +285,10 @@ class Dispatcher:
             self._replicate_soon()
 
     async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
-        """Load as many of the items' rows as fit in memory, keyed by position. Drops the items of deleted events."""
+        """Load the rows of leased events, as many as fit in memory, and return them keyed by position.
+
+        Events that turn out to be deleted are dropped from `delivery`.
+        """
         rows = {item.position: item.row for item in items if item.row is not None}
         missing = [item for item in items if item.row is None]
         for item in items:
@@ -296,7 +303,8 @@ class Dispatcher:
                 rows.clear()
                 missing = [item for item in missing if item.position <= through]
             rows.update((row[POSITION], row) for row in found)
-            for item in missing:  # Fill in the versions, which were not known for parked events.
+            # A replayed parked event has no version until its row is loaded, so set the versions now.
+            for item in missing:
                 item.version = rows[item.position][VERSION] if item.position in rows else item.version
             lost = [item for item in missing if item.position not in rows]
             if lost:
@@ -314,13 +322,13 @@ class Dispatcher:
             found = await self._context.read_applied(
                 self._context.queries.replaying, self._name, after, REPLAY_ROWS
             )
-        # After an error or cancellation, set the flag again so that the next call retries the load.
+        # After an error or cancellation, set `replays_wanted` again so that the next call retries the load.
         except BaseException:
             delivery.replays_wanted = True
             raise
         delivery.offer_parked(found)
         if len(found) == REPLAY_ROWS and not delivery.replays_wanted and delivery is self.delivery:
-            # Continue from here next time, since no new replay was requested during the read.
+            # No new replay was requested during the read, so the next load can continue after the last event found.
             self._replayed_through = found[-1][0]
             delivery.replays_wanted = True
 
@@ -328,7 +336,7 @@ class Dispatcher:
         return delivery.capacity() > 0 and delivery.in_flight < delivery.options.max_in_flight
 
     def _can_read_more(self, delivery: Delivery) -> bool:
-        """Return whether reading further from the source could find events for a waiting consumer."""
+        """Return whether reading more of the subscription's events could give a waiting consumer work."""
         return not delivery.blocked_by_suspect and not self._source.at_head and self._can_read(delivery)
 
     # -- waiting ---------------------------------------------------------------------------------
@@ -382,7 +390,7 @@ class Dispatcher:
     def reached(self) -> int:
         """The position up to which the subscription has finished with every matching event.
 
-        If the source is idle and waiting for a match, this position can advance to the end of the store.
+        While the subscription is caught up and no new event matches, this position can advance to the end of the store.
         """
         if self._source.listening:
             self.delivery.advance(self._context.memory.state.position)
@@ -400,7 +408,10 @@ class Dispatcher:
         return self.delivery.options.ack_durability == "lazy"
 
     async def ack(self, leases: Sequence[Lease]) -> int:
-        """Acknowledge leased events, and return the checkpoint. Raises `Delivery.ack` and replication errors."""
+        """Acknowledge leased events, and return the checkpoint.
+
+        Raises the errors of `Delivery.ack`, and any error from replicating the acks.
+        """
         self._require_running()
         self._expire()
         self.delivery.ack(leases, self._context.now_ms(), self._context.memory.state.position)
@@ -485,7 +496,7 @@ class Dispatcher:
         return not self._writer.idle or self._lazy_timer is not None
 
     def _replicate(self) -> None:
-        """Replicate changes for which no caller is waiting."""
+        """Schedule replication of any unreplicated changes, without waiting for the result."""
         if self.delivery.unreplicated and self._end_error is None:
             if self._is_lazy:
                 self._replicate_later()
@@ -498,7 +509,10 @@ class Dispatcher:
             self._lazy_timer = self._loop.call_later(delay_s, self._replicate_soon)
 
     def _replicate_soon(self) -> asyncio.Future[int]:
-        """Schedule one command for all changes of this loop iteration. Returns a future for the new checkpoint."""
+        """Schedule one `Settle` command for all changes made in this iteration of the event loop.
+
+        Returns a future for the new checkpoint.
+        """
         self._cancel_lazy_timer()
         if self._writer.idle:
             self._loop.call_soon(self._submit, self.delivery, self._writer)
@@ -510,7 +524,11 @@ class Dispatcher:
             self._lazy_timer = None
 
     def _submit(self, delivery: Delivery, writer: AckWriter) -> None:
-        """Submit the requested `Settle` command for `delivery`, even if a reset has replaced `self.delivery`."""
+        """Submit the `Settle` command that was requested from `writer`.
+
+        `delivery` is a parameter because a reset of the subscription may have replaced `self.delivery` since the
+        request.
+        """
         if writer.requested is None:  # the writer was stopped
             return
 
@@ -592,7 +610,7 @@ class Dispatcher:
             self.end(self._end_error)
 
     def end(self, error: ShoalError | None = None) -> None:
-        """End all calls, because the subscription was deleted or the store is closing."""
+        """End all consumers' pull and push calls, because the subscription was deleted or the store is closing."""
         self._end_error = error or subscription_not_found(self._name)
         self._end_generation(self._end_error)
         self._wake()

@@ -15,7 +15,10 @@ from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 
 BLOCK_EVENTS: Final = 5_000
-"""The most matches in a `_Block`, and the most positions that one search step scans without an index."""
+"""The most matching events that one cached count (a `_Block`) covers.
+
+This is also the most positions that one search scans without an index.
+"""
 INDEXED_POSITIONS: Final = 1_000_000
 PAYLOAD_ROWS: Final = 1_000
 PAYLOAD_BYTES: Final = 1024 * 1024
@@ -91,7 +94,10 @@ class Lag:
             block.outdated = True
 
     async def count(self, steps: int, payloads: int) -> None:
-        """Continue counting, with at most `steps` searches and `payloads` decoded payloads. Raises Timeout."""
+        """Continue counting the lag. Raises Timeout.
+
+        The call runs at most `steps` searches, and decodes at most `payloads` payloads.
+        """
         async with self._lock:
             limit = None if self.selector.residual is None else self._searched + payloads
             head = self._context.memory.state.position
@@ -139,9 +145,9 @@ class Lag:
             last.positions = array("q", (*last.positions, *(block.positions or ())))
 
     def _replace(self, old: _Block, new: _Block) -> None:
-        """Update block `old` with `new`, the result of a repeated search that may cover only the start of `old`."""
+        """Replace the cached count `old` with the recount `new`, which may cover only the first positions of `old`."""
         index = next((index for index, block in enumerate(self._blocks) if block is old), None)
-        if index is None:  # the block was settled during the search
+        if index is None:  # during the search, the subscription finished with all events of `old`
             return
         parts = [new] if new.matches else []
         if new.high < old.high:
@@ -156,7 +162,7 @@ class Lag:
             block.positions = None
 
     async def _search(self, low: int, high: int) -> _Block:
-        """Run one search step from position `low`. The step is limited in size, and may stop before `high`."""
+        """Count the matching events from position `low`. The work is limited, so the count may stop before `high`."""
         context = self._context
         memory = context.memory
         if low > memory.base:
@@ -184,7 +190,7 @@ class Lag:
 
 
 def _step(selector: Selector, low: int, high: int) -> Bounds:
-    """Return the bounds of one search step in the database."""
+    """Return bounds that limit how much of the range `low` to `high` one database query searches."""
     if selector.residual is not None:
         return Bounds(low, high, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
     indexed = selector.stream_id is not None or selector.selection.types or selector.selection.tags

@@ -38,7 +38,10 @@ class Extensions:
         self._extended.pop(name, None)
 
     def kept(self, state: SubscriptionState) -> dict[int, int]:
-        """Map the position of each recently extended event to the time until which a new leader reserves it."""
+        """Map the position of each event with a recently extended lease to a deadline.
+
+        A new leader does not redeliver the event before that deadline, so that the consumer can extend the lease again.
+        """
         now_ms, timeout_ms = self._now_ms(), state.options.ack_timeout_ms
         return {
             position: now_ms + timeout_ms

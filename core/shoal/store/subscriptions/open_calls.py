@@ -21,36 +21,36 @@ class OpenCall:
         self.woken: asyncio.Future[None] | None = None
 
     def wake(self) -> None:
-        """Wake the call if it is waiting."""
+        """Wake this pull or push call if it is waiting for events."""
         if self.woken is not None and not self.woken.done():
             self.woken.set_result(None)
 
 
 class OpenCalls:
-    """The open calls, at most one for each consumer."""
+    """The pull and push calls in progress. Each consumer has at most one."""
 
     def __init__(self) -> None:
         self._open: dict[str, OpenCall] = {}
 
     @property
     def waiting(self) -> list[OpenCall]:
-        """The calls that are waiting."""
+        """The pull and push calls that are waiting for events."""
         return [call for call in self._open.values() if call.woken is not None]
 
     def begin(self, consumer: str) -> OpenCall:
-        """Start a call of a consumer."""
+        """Register and return a new pull or push call for `consumer`."""
         call = self._open[consumer] = OpenCall(consumer)
         return call
 
     def end(self, consumer: str, *, timed_out: bool = False) -> None:
-        """End the consumer's call, and wake the call if it is still waiting."""
+        """End the consumer's pull or push call, and wake that call if it is waiting for events."""
         call = self._open.pop(consumer, None)
         if call is not None:
             call.left, call.timed_out = True, timed_out
             call.wake()
 
     async def wait(self, call: OpenCall, delay_s: float | None) -> bool:
-        """Wait until the call is woken. Returns false on timeout."""
+        """Suspend a pull or push call until its `wake` method is called. Returns false after `delay_s` otherwise."""
         call.woken = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(delay_s):

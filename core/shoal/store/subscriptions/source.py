@@ -125,7 +125,8 @@ class Source:
         if (received and received[-1][POSITION] == row[POSITION]) or not self._selector.matches(row):
             return
         if len(received) >= RECEIVED_ROWS or self._received_bytes > AHEAD_BYTES:
-            self._missed_after = received[-1][POSITION]  # later rows will be read from the store
+            # The buffer is full. This row and all later rows will be read from the store instead.
+            self._missed_after = received[-1][POSITION]
             return
         received.append(row)
         self._received_bytes += row_bytes(row)

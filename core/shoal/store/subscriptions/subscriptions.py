@@ -81,7 +81,10 @@ COUNTING_STEPS = 200
 COUNTING_SECONDS = 3
 """How long `count_lags` may delay the collection of metrics."""
 IDLE_DISPATCHERS = 16
-"""Idle dispatchers are dropped when the total reaches twice the number left by the last cleanup, plus this many."""
+"""Sets how often idle dispatchers are dropped.
+
+If one cleanup leaves n dispatchers, the next cleanup runs when there are 2 * n + IDLE_DISPATCHERS.
+"""
 _FIXED_FIELDS = ("type", "selector", "start_from")
 
 
@@ -190,8 +193,8 @@ class LocalSubscriptions(Subscriptions):
     def _as_stored(self, name: str, definition: Definition) -> Definition:
         """Return the definition in the form in which it is stored.
 
-        At feature level 1, the numbers in the selector are rounded. At later levels they stay exact, unless the
-        subscription already exists with the rounded numbers.
+        Feature level 1 rounds the numbers in the selector. Later levels keep them exact, unless this subscription was
+        already created with the rounded numbers.
         """
         rounded = round_numbers(definition)
         known = self._context.memory.subscriptions.get(name)
@@ -377,7 +380,8 @@ class LocalSubscriptions(Subscriptions):
         positions: dict[tuple[str, int], int] = {}
         created_us = (await self._await_state(name)).created_us
         while True:
-            # Other tasks can change the delivery state during a lookup, so repeat until a pass needs no lookup.
+            # Looking up an event's position lets other tasks run and change the delivery state. Repeat until a pass
+            # needs no such lookup.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
             items = dispatcher.delivery.find(wanted)
@@ -481,7 +485,8 @@ class LocalSubscriptions(Subscriptions):
             state = self._require_same(name, state.created_us)
         if self._closed:
             raise self._context.closed_error()
-        if self._led_term() != term:  # another leader may have delivered events with the same leases
+        # The term changed while waiting, so another leader may have delivered events meanwhile.
+        if self._led_term() != term:
             raise _not_leading(self._context)
         if name not in self._dispatchers:
             selector = compile_selector(state.definition)
@@ -619,8 +624,9 @@ class LocalSubscriptions(Subscriptions):
         return found
 
     async def count_lags(self) -> None:
-        """Update the lag counts that `metrics` reports. If the store cannot be read, they stay upper bounds."""
-        with suppress(TimeoutError, ShoalError):  # metrics are needed most when reads fail
+        """Update the lag counts that `metrics` reports. If the store cannot be read, upper bounds are reported."""
+        # Ignore read errors, because metrics are needed most when reads fail.
+        with suppress(TimeoutError, ShoalError):
             subscriptions = self._context.memory.subscriptions
             async with asyncio.timeout(COUNTING_SECONDS):
                 for name in list(subscriptions):
@@ -628,7 +634,7 @@ class LocalSubscriptions(Subscriptions):
                         await self._count(subscriptions[name], len(subscriptions))
 
     async def _count(self, state: SubscriptionState, sharing: int) -> None:
-        """Continue counting a subscription's lag. `sharing` is how many subscriptions share the work budget."""
+        """Continue counting a subscription's lag, using 1/`sharing` of the work allowed for all subscriptions."""
         await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
     def _lag(self, state: SubscriptionState) -> Lag:

@@ -24,9 +24,9 @@ class Listener(Protocol):
 
 
 REMEMBERED: Final = 8_192
-"""The size limit of the `Patterns` cache, counted as stream ids plus matches. A full cache is cleared."""
+"""The most stream ids and matching patterns, in total, that `Patterns` caches. A full cache is cleared."""
 SPARE: Final = 64
-"""How many unused patterns stay compiled. They are kept because a consumer often comes back soon."""
+"""How many stream patterns stay compiled without a listener, since a consumer often reconnects soon."""
 
 
 class Patterns:
@@ -39,7 +39,7 @@ class Patterns:
         self._size = 0
 
     def want(self, pattern: str) -> None:
-        """Compile and add a pattern. The pattern is kept at least as long as it is in `wanted`."""
+        """Compile and add a stream pattern. It stays compiled at least as long as it has a listener."""
         if pattern in self._known:
             return
         if len(self._known) >= 2 * len(self._wanted) + SPARE:
@@ -48,7 +48,7 @@ class Patterns:
         self._forget()
 
     def of(self, stream_id: str) -> Sequence[str]:
-        """Return the compiled patterns that match `stream_id`. Some may no longer have a listener."""
+        """Return the known patterns that match `stream_id`, including any that no longer have a listener."""
         found = self._found.get(stream_id)
         if found is None:
             found = [pattern for pattern, matches in self._known.items() if matches(stream_id)]
