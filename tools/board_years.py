@@ -174,7 +174,8 @@ async def _month(store: Store, readings: Readings, day: int, data_dir: Path, wri
     folded = await store.aggregate(STREAM)
     expected = readings.state()
     del folded.state[MARK]
-    assert folded.version == readings.count, (folded.version, readings.count)  # The mark is one more event.
+    # Besides the readings, the stream holds one event that marks its retention policy as set.
+    assert folded.version == readings.count, (folded.version, readings.count)
     assert folded.state == expected, (folded.state, expected)
     thin = await store.aggregate(minutes_stream(STREAM))
     until = await store.aggregate(STREAM, at=thin.state["through_version"])

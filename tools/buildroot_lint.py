@@ -20,7 +20,7 @@ def variables(package: Path) -> dict[str, str]:
 
 
 def mistakes(scratch: Path) -> Iterator[str]:
-    """Lint the tree in BR2_EXTERNAL_SHOAL_PATH, the variable by which its Config.in finds the packages."""
+    """Lint the tree that BR2_EXTERNAL_SHOAL_PATH names. The tree's Config.in uses that variable to find packages."""
     tree = Path(os.environ["BR2_EXTERNAL_SHOAL_PATH"])
     configs = sorted(tree.glob("configs/*"))
     strings = set(re.findall(r'(\w+)="', "".join(config.read_text() for config in configs)))

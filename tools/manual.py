@@ -163,7 +163,7 @@ SECTIONS: Final[dict[tuple[str, str], Callable[[], str]]] = {
 
 
 def parts(page: str, name: str) -> tuple[str, str, str]:
-    """A page before the part, the part, and the page after it."""
+    """Split a page into the text before the generated part `name`, the part itself, and the text after it."""
     begin, end = f"<!-- {name}: begin -->\n", f"<!-- {name}: end -->"
     before, found, rest = (DOCS / page).read_text("utf-8").partition(begin)
     assert found, f"{page} has no part {name!r}"

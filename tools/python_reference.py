@@ -114,7 +114,7 @@ def _fields(cls: type) -> Iterator[str]:
 
 
 def _value(cls: type) -> str:
-    """A class with its fields, and its properties as a list."""
+    """Render a class as Markdown: its definition with its fields, followed by a list of its properties."""
     body = "\n".join(f"    {field}" for field in _fields(cls))
     properties = [
         f"- `{name}`: {' '.join(inspect.getdoc(member).split())}\n"

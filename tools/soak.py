@@ -1,4 +1,4 @@
-"""`make soak`: the long sets of tests take turns with new seeds until the time is over.
+"""`make soak` runs sets of long randomised tests in turn, with new seeds, until its time is up.
 
 A round is one run of pytest over one set, with its own seed (SHOAL_TEST_SEED, see `seeds.py`). A failed round prints
 the command that repeats it. A set that has failed is not run again, and the other sets continue.
@@ -20,14 +20,14 @@ from typing import Final, NamedTuple
 
 ROOT: Final = Path(__file__).parents[1]
 SEEDS_A_ROUND: Final = 1_000
-"""The distance between the seeds of two rounds, because a round counts up from its own seed."""
+"""The gap between the first seeds of consecutive rounds. A round uses many seeds, counting up from its first."""
 ROUND_LIMIT_S: Final = 900
 """A round that takes longer is considered hung."""
 
 
 @dataclass(frozen=True)
 class LongSet:
-    """Tests that are worth repeating with other seeds. `tries` describes one round of them."""
+    """A set of tests that is worth repeating with new seeds. `tries` says in words what one round covers."""
 
     name: str
     share: int
@@ -35,7 +35,7 @@ class LongSet:
     tests: Sequence[str]
     environ: Mapping[str, str] = field(default_factory=dict)
     expected_s: int = 0
-    """About how long a round takes on two cores, for sets that would otherwise run far beyond the end."""
+    """The estimated duration of a round on two cores. A slow set is not started if less time than this is left."""
 
 
 SETS: Final = (
@@ -151,7 +151,7 @@ SETS: Final = (
 
 
 class Round(NamedTuple):
-    """The result of one run of a set."""
+    """The result of running one set of tests with one seed."""
 
     of: LongSet
     seed: int
@@ -160,7 +160,10 @@ class Round(NamedTuple):
 
 
 def next_set(sets: Sequence[LongSet], rounds: Sequence[Round], left_s: float) -> LongSet | None:
-    """The set that is furthest behind its share, among those that have not failed and fit into the time left."""
+    """Return the test set that has had the least running time relative to its `share`.
+
+    Sets that have failed, or that would not finish within `left_s`, are skipped.
+    """
 
     def seconds(of: LongSet) -> list[float]:
         return [done.seconds for done in rounds if done.of is of]
@@ -181,9 +184,9 @@ def take_turns(
     run: Callable[[LongSet, int], bool],
     now: Callable[[], float],
 ) -> Iterator[Round]:
-    """Run rounds until the time is over; one that has begun is finished.
+    """Run rounds until `budget_s` is used up. A round that has begun always runs to its end.
 
-    The seed chooses the set to begin with, because a short run does not reach all of them.
+    The seed decides which test set goes first, because a short run does not reach every set.
     """
     first = first_seed // SEEDS_A_ROUND % len(sets)
     sets = [*sets[first:], *sets[:first]]
@@ -246,7 +249,7 @@ def summary(rounds: Sequence[Round], first_seed: int) -> str:
 
 
 def main() -> int:
-    """Run the sets. If both a set and a seed are given, repeat exactly that round."""
+    """Run the soak tests. If both --only and --seed are given, run exactly that one round."""
     parser = argparse.ArgumentParser(description="Run the long sets of tests with new seeds.")
     parser.add_argument("--minutes", type=float, default=10)
     parser.add_argument("--seed", type=int, help="begin with this seed instead of a new one")

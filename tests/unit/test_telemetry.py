@@ -288,7 +288,7 @@ def assert_declared(recorder: Recorder) -> None:
 
 
 def mismatches(path: Path) -> list[str]:
-    """Calls `emit(telemetry.NAME, {...}, {...})` whose literal keys are not the declared ones."""
+    """Finds the calls `emit(telemetry.NAME, {...}, {...})` whose literal keys differ from the declared keys."""
     text = path.read_text()
     if "emit(" not in text:  # most files, which need not be parsed
         return []

@@ -1,4 +1,4 @@
-"""Updates without a network, for CPython and MicroPython, and power cuts during them."""
+"""Simulates updates, and power cuts during them, without a network. Runs on CPython and MicroPython."""
 
 import asyncio
 import os
@@ -30,7 +30,7 @@ def content(slot):
 
 
 def _update(device, works):
-    """Start the device again and again until version 1 is confirmed or rejected. Each start finds whole files."""
+    """Restart the device until version 1 is confirmed or rejected. Check that the files are intact at each start."""
     new = {name: data for name, data in device.served.items() if name}
     for _ in range(6):
         state = slots.start(hung=False)
@@ -60,7 +60,7 @@ def _deployed(blocks, progsize):
 
 
 def cut_everywhere(key, served, works, progsize, quarters):
-    """Cut the power at every write of an update and finish it. Counts the cuts by the stage that they left."""
+    """Cut the power at each write of an update, and then finish the update. Returns the number of cuts per stage."""
     from faulty_flash import power_cuts
 
     device = FakeDevice(key, served)

@@ -132,9 +132,10 @@ def read_file(connection: apsw.Connection, position: int) -> Found:
 
 
 class Reference:
-    """A store's rows and history from the run without a power cut, indexed for comparison with thousands of images.
+    """What a store held in the run without a power cut: its rows, and its state after each change (a step).
 
-    The disk held step `base` of the history when the recording began.
+    Both are indexed, because thousands of disk images are compared with them. `base` is the step that was already on
+    the disk when the recording began.
     """
 
     def __init__(self, name: str, found: Found, model: Model, base: int, marks: Iterable[object]) -> None:
@@ -149,9 +150,9 @@ class Reference:
             self._steps.setdefault(state, []).append(step)
 
     def check(self, found: Found, marks: Sequence[object]) -> int:
-        """Checks that the image matches a step between the last response and the last request.
+        """Checks that the image holds every acknowledged change, and no change that had not been requested.
 
-        Returns the step of the history. Raises Problem.
+        Returns the index of the matching state in the model's history. Raises Problem.
         """
         least, most = self._bounds[len(marks)]
         steps = self._steps.get(found.state, [])
@@ -170,7 +171,11 @@ class Reference:
 
 
 def bounds(name: str, least: int, marks: Iterable[object]) -> Iterator[tuple[int, int]]:
-    """Yields, for each number of marks, the last acknowledged step and the last step that may have been reached."""
+    """Yields the range of model states that a power cut may leave, once at the start and once after each mark.
+
+    A mark records a request or a response. The range begins at the last acknowledged state, and each request in flight
+    extends the range by one.
+    """
     in_flight = 0
     yield least, least
     for mark in marks:
@@ -208,14 +213,14 @@ def _check_content(row: tuple[Any, ...], model: Model) -> None:
 
 
 def check_rows(found: Found, reference: dict[int, tuple[Any, ...]]) -> None:
-    """Each stream has all versions that can be read, and every stored byte is that of the uncut run."""
+    """Checks that no stream lacks a readable version, and that rows equal those of the run without a power cut."""
     versions = {name: stream.visible_from - 1 for name, stream in found.streams.items()}
     for row in found.rows:
         name, version, position = row[:3]
         if version != versions[name] + 1:
             raise Problem(f"{name} continues with version {version} after {versions[name]}")
         versions[name] = version
-        # Rows that the uncut run deleted later are not in the reference.
+        # The reference lacks the rows that were deleted later in the run.
         if reference.get(position, row) != row:
             raise Problem(f"position {position} holds {row}, not {reference[position]}")
     for name, stream in found.streams.items():
@@ -224,7 +229,7 @@ def check_rows(found: Found, reference: dict[int, tuple[Any, ...]]) -> None:
 
 
 def check_chains(found: Found) -> None:
-    """Each stream's hash chain, from the first event to the head. Raises Problem."""
+    """Checks each stream's hash chain, from the first event to the head. Raises Problem."""
     chains = dict(found.bases)
     gone = {name for name, stream in found.streams.items() if stream.tombstoned}
     for row in found.rows:

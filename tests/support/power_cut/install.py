@@ -25,7 +25,7 @@ class Installed(NamedTuple):
     generation: str
     index: int
     kept: int
-    """Entries that follow the snapshot's in the journal."""
+    """The number of journal entries after the last entry that the snapshot covers."""
 
 
 def open_target(root: Path, disk: PowerCutDisk | None = None) -> StorageNode:
@@ -37,7 +37,10 @@ def open_target(root: Path, disk: PowerCutDisk | None = None) -> StorageNode:
 
 
 def record(path: Path, *, follows: bool, again: bool = False) -> Installed:
-    """Records an install. With `follows`, the receiver's log extends past the snapshot. `again` installs twice."""
+    """Records the disk writes of a snapshot install.
+
+    With `follows`, the receiver's log extends past the snapshot. With `again`, the snapshot is installed twice.
+    """
     source = StorageNode(path / "source", own=path / "source-own")
     fill(source)
     disk = PowerCutDisk(path / "live")

@@ -54,9 +54,10 @@ KEPT_FAILURES: Final = 5
 
 @dataclass(frozen=True)
 class Job:
-    """Checks `count` images of one run. Another `again` images are reopened, written to, and cut a second time.
+    """One run of a node, and `count` disk images that simulate power cuts during that run.
 
-    A `mutant` breaks a rule of storage on purpose; such a job stops at its first failing image.
+    `again` is the number of further images on which the node is restarted and loses power a second time. `mutant` names
+    a deliberate bug in the storage code. A job with a mutant stops at its first failing image.
     """
 
     seed: int
@@ -96,7 +97,7 @@ Scenario = Callable[[PowerCutDisk, Files], Coroutine[Any, Any, tuple[list[Worklo
 
 
 def run(job: Job) -> Outcome:
-    """Record once, then cut `count` times; each image is recovered and checked."""
+    """Records one run, simulates `job.count` power cuts in it, and recovers and checks each disk image."""
     outcome = Outcome()
     with scratch() as path, mutants.applied(job.mutant) as wrap:
         recorded = record(path / "live", wrap, lambda disk, files: first_run(disk, files, job.seed), {})
@@ -146,7 +147,10 @@ def cut_and_check(
 
 
 def check_image(image: Image, recorded: Recorded, *, thorough: bool) -> dict[str, int]:
-    """Recovers an image and returns the step that each store is at. Raises Problem or an error from recovery."""
+    """Recovers and checks a disk image. Returns, for each store, the index of the matching state in its model.
+
+    Raises Problem, or the error that recovery raised.
+    """
     opened = reopen(image.path)
     try:
         if any("damaged" in note for note in opened.notes):
@@ -250,7 +254,10 @@ def log_shape(seed: int) -> list[tuple[object, ...]]:
 async def first_run(
     disk: PowerCutDisk, files: Files, seed: int, *, segment_bytes: int = SEGMENT_BYTES
 ) -> tuple[list[Workload], TemporaryStore]:
-    """Runs a new node, with a clean restart in the middle and a second store after the journal has been truncated."""
+    """Runs a new node, and restarts it cleanly halfway through.
+
+    A second store is created after the journal has been truncated.
+    """
     main = Workload(MAIN, seed, disk.mark, Model())
     late = Workload(LATE, seed, disk.mark, Model())
     clock, temporary = FakeClock(), TemporaryStore(disk.mark)
@@ -273,7 +280,10 @@ async def first_run(
 
 @contextmanager
 def eager_vacuum() -> Iterator[list[int]]:
-    """Releases free pages immediately, and compacts old files however little is free. Yields the released counts."""
+    """Makes databases release free pages at once, and compact old files even if few pages are free.
+
+    Yields a list that collects the number of pages freed by each release.
+    """
     given_back: list[int] = []
     release_free_pages = Database.release_free_pages
 
@@ -295,7 +305,10 @@ def eager_vacuum() -> Iterator[list[int]]:
 
 
 async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeClock) -> None:
-    """Compacts the databases during the workload, as for files of the first release. Raises Problem if that fails."""
+    """Runs the workloads until the databases have been compacted by copying. Raises Problem if that fails.
+
+    Copying is how files that shoal's first release wrote are compacted.
+    """
     for store in node._engine.stores.values():
         store.db.can_shrink = False
     before = node._engine.directory
@@ -348,7 +361,7 @@ async def second_run(
 async def work(
     node: Node, workloads: Sequence[Workload], clock: FakeClock, rounds: int, temporary: TemporaryStore
 ) -> None:
-    """Rounds of each workload on its own store. Raises what made the node fail."""
+    """Runs `rounds` rounds of each workload on its own store. If the node fails, raises the node's error."""
     for _ in range(rounds):
         await temporary.step(node)
         for workload in workloads:

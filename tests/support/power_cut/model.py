@@ -39,9 +39,10 @@ class StreamState(NamedTuple):
 
 
 class State(NamedTuple):
-    """Everything except the events themselves. Equal states are the same point in a history.
+    """A store's state, without the events themselves. Equal states mean the same point in the store's history.
 
-    `removed` is the last position at which events were removed from the beginning of a stream, by type and by tag.
+    `removed` describes the events that were removed from the beginning of a stream. It holds the highest position of
+    such an event overall, for each event type, and for each tag.
     """
 
     position: int
@@ -138,7 +139,7 @@ class Model:
             names = [("any", ""), ("type", event.event_type), *(("tag", tag) for tag in event.tags or ())]
             for name in names:
                 self.removed[name] = max(position, self.removed.get(name, 0))
-            # A snapshot that was saved before its event came does not cover it.
+            # A snapshot that was saved before the event at its version cannot include that event, so it is removed too.
             saved = (stream_id, event.version)
             if saved in self.snapshots and self._saved_after[*saved, self.snapshots[saved]] < position:
                 del self.snapshots[saved]

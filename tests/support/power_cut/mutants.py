@@ -41,7 +41,7 @@ def _dropped_at_commit(commit: Callable[[Database, int, int], None]) -> Callable
 
 
 def _applied_apart(self: Database, index: int, term: int) -> None:
-    digest = self._digest  # the digest is kept right, so that only the rule itself is broken
+    digest = self._digest  # keep the digest valid, so that the separate transaction is the only bug
     self.begin()
     self.put_meta(digest=digest())
     self.connection.execute("COMMIT")
@@ -98,7 +98,7 @@ MUTANTS = (
 
 @contextmanager
 def applied(name: str | None) -> Iterator[Wrap]:
-    """Breaks the rule while a workload runs. Yields the wrapper for the journal's files."""
+    """Injects the bug called `name` for the duration of the block. Yields a wrapper for the journal's files."""
     with pytest.MonkeyPatch.context() as patch:
         match name:
             case None:

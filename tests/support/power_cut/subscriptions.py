@@ -45,7 +45,7 @@ class ParkedRow(NamedTuple):
 
 
 class Subscribed(NamedTuple):
-    """All subscriptions and parked events, comparable."""
+    """All subscriptions and parked events of a store, in a form that can be compared with `==`."""
 
     states: frozenset[SubscriptionState] = frozenset()
     parked: frozenset[ParkedRow] = frozenset()
@@ -103,7 +103,7 @@ class SubscriptionsModel:
         self._keep(lambda row: row.name != response.name or row.position <= checkpoint)
 
     def settled(self, command: Settle, response: SubscriptionState, readable: Sequence[str | None]) -> None:
-        """Records a settlement. `readable` has the stream of each position from 1, or None for a hidden event."""
+        """Records a settlement. `readable[i]` is the stream of position i + 1, or None if that event is hidden."""
         before = self.states[command.name]
         if response.advanced_us < before.advanced_us:
             raise AssertionError(f"the time of {command.name} went back")

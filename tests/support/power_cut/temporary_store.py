@@ -53,7 +53,7 @@ class TemporaryStoreHistory:
         self._bounds = list(bounds(TEMPORARY, 0, marks))
 
     def check(self, opened: Opened, marks: Sequence[object]) -> None:
-        """Checks that the store matches a step between the last response and the last request. Raises Problem."""
+        """Checks that the store holds every acknowledged change, and no unrequested change. Raises Problem."""
         least, most = self._bounds[len(marks)]
         found = None
         if TEMPORARY in opened.engine.stores:

@@ -180,9 +180,9 @@ class Workload:
         )
 
     async def _repeat(self, store: Store) -> None:
-        """Repeats a request, as a client does that received no response. No event may be stored twice.
+        """Repeats a request, like a client that received no response. No event may be stored twice.
 
-        Events that were deleted in the meantime are refused, or stored again with `reuse_ids`.
+        If the events were deleted in the meantime, the store refuses them, unless the request sets `reuse_ids`.
         """
         if not self._repeatable:
             return
@@ -238,7 +238,7 @@ class Workload:
         )
 
     async def _remove_beginning(self, store: Store) -> None:
-        """Scavenges events that no subscription holds. If there are none, sends a subscription command instead."""
+        """Scavenges events that all subscriptions have passed. If there are none, sends a subscription command."""
         states = self.model.subscriptions.states.values()
         settled = min((state.checkpoint for state in states), default=len(self.model.events))
         free = [

@@ -39,9 +39,10 @@ from tests.support.processes.shoald import clean_environ, free_port
 
 
 class ProcessBoard:
-    """Version `broken` crashes as it boots, and version `storeless` waits for repair.
+    """A simulated board that boots in a loop. It does not boot while `may_boot` is cleared.
 
-    `boots` has the time and version of each boot. The board does not boot while `may_boot` is cleared.
+    `boots` lists the time and firmware version of each boot. The firmware version named "broken" crashes at boot, and
+    the version named "storeless" waits for repair.
     """
 
     def __init__(self, place: Place, places: list[Place], version: str) -> None:
@@ -76,7 +77,7 @@ class ProcessBoard:
             selector, block = UBootSelector(self._card, LAYOUT), LAYOUT.blocks["environment"]
             variables = decode_environment(self._card.read(block.offset, block.size)) or {}
             slot = variables.get("BOOT_TRY", selector.preferred())
-            selector.confirm(selector.preferred())  # this uses up the one try
+            selector.confirm(selector.preferred())  # clears BOOT_TRY, so that a new slot is tried only once
             version = FakeEngine(self._card, LAYOUT, {}).version_in(slot)
             self.boots.append((time.monotonic(), version))
             if version == "broken":
@@ -125,7 +126,7 @@ class TrustingEngine(FakeEngine):
 
 def run_agent(root: str, name: str, repair_port: str) -> None:
     updater.STEADY_S, repair.REPAIR_PORT = 0, int(repair_port)
-    updater.GIVE_UP_S += time.monotonic()  # this machine has not just booted
+    updater.GIVE_UP_S += time.monotonic()  # the limit counts from boot, and this machine booted long ago
     paths, listener = BoardPaths(Path(root)), socket.socket(socket.AF_UNIX)
     paths.agent_socket.unlink(missing_ok=True)
     listener.bind(str(paths.agent_socket))

@@ -75,7 +75,7 @@ class Shoald:
             self._process = await spawn(*command, stdout=log.fileno(), stderr=log.fileno(), env=self._environ)
 
     async def start(self) -> None:
-        """Start and wait until it is ready."""
+        """Start the process, and wait until it accepts requests."""
         await self.launch()
         await self.until_ready()
 

@@ -169,7 +169,7 @@ class Invariants:
 
 
 def term_at(journal: Journal, index: int) -> int | None:
-    """Returns the term of an entry on a disk. The term before the first entry is trusted."""
+    """Returns the term of the entry at `index` on a disk. Just before the first entry, this is `previous_term`."""
     if index == journal.first_index - 1:
         return journal.previous_term
     found = journal.from_index(index, 1)

@@ -54,7 +54,7 @@ def without_times(value: dict[str, Any]) -> dict[str, Any]:
 
 
 async def outcome(call: Awaitable[Any]) -> Any:
-    """The result, or the code and the facts of the error."""
+    """Returns the call's result as a JSON value. If the call fails, returns the error's `code` and `facts`."""
     try:
         return plain(await call)
     except ShoalError as error:
@@ -62,7 +62,7 @@ async def outcome(call: Awaitable[Any]) -> Any:
 
 
 async def use_store(url: str, name: str) -> list[Any]:
-    """Every kind of call of a remote store."""
+    """Makes every kind of call on a remote store through the async API, and returns the results."""
     async with shoal.connect(url, store=name) as store:
         streams, snapshots = store.streams, store.snapshots
         condition = Condition(Query((QueryItem(("measured",), ("room:1",)),)))
@@ -157,7 +157,7 @@ def use_commands(url: str, name: str) -> list[Any]:
 
 
 def use(url: str, name: str) -> list[Any]:
-    """Uses all three interfaces in turn. Blocks."""
+    """Uses the store through the async API, the blocking API and the command line. Blocks."""
     return [*asyncio.run(use_store(url, name)), *use_sync(url, name), *use_commands(url, name)]
 
 

@@ -34,7 +34,7 @@ class Member:
         return self.node.url
 
     def run(self, release: Path | None, **settings: str) -> Shoald:
-        """Prepares a process on the member's data. It runs a release, or the current code with None."""
+        """Prepares a process on the member's data. The process runs `release`, or the current code if that is None."""
         environ = {**environ_of(release), **self._settings, **settings}
         self.node = Shoald(self.node.data_dir, self.node.port, environ)
         return self.node
@@ -82,8 +82,8 @@ class Member:
 def make_members(directory: Path, count: int, *, begin_with: int, **settings: str) -> list[Member]:
     """Creates the members n1, n2 and so on, with TLS keys and each other's addresses. Blocks.
 
-    `begin_with` members bootstrap the cluster together. With 0, each waits to be added. `settings` are environment
-    variables.
+    `begin_with` is the number of members that bootstrap the cluster together. If it is 0, every member waits to be
+    added to a cluster. `settings` are environment variables.
     """
     names = [f"n{number + 1}" for number in range(count)]
     keys = issue_identities(directory / "tls", names)

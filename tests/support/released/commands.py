@@ -71,15 +71,15 @@ def append(stream_id: str, version: int, *numbers: int, condition: Condition | N
 
 
 def forbids(types: tuple[str, ...], tags: tuple[str, ...] = (), after: int = 0) -> Condition:
-    """A condition that holds as long as no such event is there."""
+    """Returns a condition that fails if an event with these types and tags exists after position `after`."""
     return Condition(Query((QueryItem(types, tags),)), after)
 
 
 def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
-    """The commands of each entry, in order.
+    """Yields the commands of each entry, in order.
 
-    `generation_of` returns the current generation of a subscription of the store `main`. As on a real leader, no
-    command follows in the same entry on a store that the entry creates or drops.
+    `generation_of` returns the current generation of a subscription of the store `main`. If an entry creates or drops a
+    store, no later command of that entry uses the store. A real leader follows the same rule.
     """
     yield [CreateStore(MAIN), CreateStore("second")]
     yield from _appends()

@@ -19,7 +19,7 @@ LOG = "log"
 BACKUP = "backup.xz"
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
-"""A release's error for data that is too new. The text depends on whether it reads the files or the log first."""
+"""Matches a release's error for data that is too new. The databases and the log cause different messages."""
 
 UNWANTED = {"LOCK", "spare"}
 """Files that a node recreates and that contain none of its data."""

@@ -41,7 +41,7 @@ APPENDS_BEFORE_KILL = 5
 
 
 def keep(commit: str, release: Path | None) -> None:
-    """Records a release from the folder where it was built, or the current code with None. Blocks."""
+    """Records what a release stores and offers. `release` is its build folder, or None for the current code. Blocks."""
     environ = {**environ_of(release), **SETTINGS}
     kept.write(commit, kept.OFFERS, _printed("surface", environ))
     with TemporaryDirectory(prefix="shoal-released-") as folder:
@@ -99,7 +99,7 @@ async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> No
 
 
 async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: Path) -> dict[str, Responses]:
-    """The responses of the release itself when it is started on the recorded data."""
+    """Starts the release on the data that it recorded, and returns its HTTP responses."""
     node = Shoald(kept.unpack(commit, name, data_dir), environ=environ)
     async with aiohttp.ClientSession() as session:
         try:

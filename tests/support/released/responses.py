@@ -17,10 +17,10 @@ Responses = dict[str, Any]
 
 ALL = "limit=10000&system=true"
 SENT = frozenset({"data", "metadata", "selector"})
-"""Fields that users send, which must be unchanged. A later release may add to the store's other fields."""
+"""Fields whose values come from users, and must match exactly. In other fields, a later release may add keys."""
 
 ADDED = frozenset({"clock_time"})
-"""Fields that nodes of the first release omit, even for data that later releases wrote."""
+"""Fields that may be missing from a response, because the first release does not know them."""
 
 
 async def get_response(session: aiohttp.ClientSession, url: str, path: str) -> Any:

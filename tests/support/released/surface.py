@@ -58,7 +58,7 @@ def _python() -> Iterator[tuple[str, Signature]]:
 
 
 def _own_names(module: ModuleType) -> list[str]:
-    """What a module without `__all__` defines itself."""
+    """Returns the public names that a module defines rather than imports. Used for modules without `__all__`."""
     return [
         name
         for name, value in vars(module).items()
@@ -93,7 +93,7 @@ def _written(parameter: inspect.Parameter) -> str:
 
 
 def _commands(path: str, command: click.Command) -> Iterator[tuple[str, Signature]]:
-    """A command with its arguments and options, its groups' commands, and the values that options take."""
+    """Yields the signatures of a command and its subcommands, and an item for each choice that an option accepts."""
     signature = []
     for parameter in command.params:
         mark = "/" if isinstance(parameter, click.Argument) else "*"
@@ -129,7 +129,7 @@ def _routes() -> Iterator[tuple[str, Signature]]:
 
 
 def missing(old: Offers, new: Offers) -> list[str]:
-    """What worked with `old` and does not with `new`, as sentences."""
+    """Returns a sentence for each name or call that works with `old` but not with `new`."""
     found = []
     for name, signature in old.items():
         if name not in new:

@@ -1,4 +1,4 @@
-"""The data that a release stores before it is recorded: something of every kind, over two runs of its node."""
+"""Writes data of every kind to a node of a release, over two runs, so that the node's files can be recorded."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Writer:
         return await self.call("POST", f"stores/{store}/streams/{quote(stream_id, safe='')}", events, status)
 
     async def pull(self, name: str, count: int) -> list[str]:
-        """Leases of the next events of a subscription."""
+        """Pulls the next `count` events of a subscription, and returns their leases."""
         pulled = await self.call("POST", f"subscriptions/{name}/pull", {"count": count})
         leases = [event["lease"] for event in pulled["events"]]
         assert len(leases) == count, (name, leases)
@@ -65,7 +65,7 @@ def readings(first: int, count: int) -> list[dict[str, Any]]:
 
 
 async def write_first_run(writer: Writer) -> None:
-    """Writes the data that is in SQLite after a clean shutdown."""
+    """Writes the data of the first run. That run ends with a clean shutdown, so this data ends up in SQLite."""
     await _append_every_kind(writer)
     await _define_subscriptions(writer)
     await writer.call("PUT", "stores/second", status=201)
@@ -98,7 +98,7 @@ async def write_second_run(writer: Writer) -> None:
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
-    """Writes event times, a removed beginning, a policy, a correction, an alarm and a microcontroller."""
+    """Uses the features of level 2, such as event times, scavenging, retention, time corrections and alarms."""
     stream_id = f"imported-{run}"
     dated = [
         {**event, "occurred_at": f"2026-01-0{day}T12:00:00Z"} for day, event in enumerate(readings(0, 4), 1)
@@ -150,7 +150,7 @@ async def _define_subscriptions(writer: Writer) -> None:
 
 
 async def _change_everything(writer: Writer, run: int) -> None:
-    """Appends of several streams, conditions, snapshots, and settled events of every outcome."""
+    """Makes multi-stream and conditional appends, changes snapshots, and acks, parks and retries events."""
     start = 100 * run
     writes = [
         {"stream_id": "sensor-0", "expected_version": -4, "events": readings(start, 2)},
@@ -171,7 +171,7 @@ async def _change_everything(writer: Writer, run: int) -> None:
         unsettled, parked, acked = await writer.pull(name, 3)
         await writer.settle(name, "nack", leases=[parked], action="park", reason=f"in life {run}")
         await writer.settle(name, "ack", leases=[acked])
-        if run == 1:  # The second run leaves a position unsettled before settled ones.
+        if run == 1:  # The second run omits this ack, which leaves a gap before the settled events.
             await writer.settle(name, "ack", leases=[unsettled])
     (tried,) = await writer.pull("all", 1)
     await writer.settle("all", "nack", leases=[tried], action="retry", reason="tried in vain")

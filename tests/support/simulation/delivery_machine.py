@@ -1,4 +1,4 @@
-"""The consumers' rules of the state machine that compares a delivery with its model. They need no node."""
+"""The consumer actions of the Hypothesis test that compares `Delivery` with its model. No node is needed."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ class ConsumersMachine(RuleBasedStateMachine):
             self._keep_extension(event)
 
     def _keep_extension(self, event: Event) -> None:
-        """An event whose lease from an earlier leader was extended waits for that lease, and is then a redelivery."""
+        """If an earlier leader extended the event's lease, delays the redelivery until that lease expires."""
         if (due_ms := self.extended.get(event.position, 0)) > self.now_ms:
             event.pause_ms, event.again = due_ms, True
 
@@ -230,7 +230,7 @@ class ConsumersMachine(RuleBasedStateMachine):
         return "expired"
 
     def settled_here(self) -> set[int]:
-        """The positions that were already read. Those that have left the window are permanently settled."""
+        """Returns the positions that count as settled once they have left the window: all those read so far."""
         return {at for at, _ in self.log if at <= self.delivery.scanned} | self.settled_known
 
     @precondition(lambda self: self.given)

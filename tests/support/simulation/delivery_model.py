@@ -1,4 +1,4 @@
-"""A simple model of a delivery: a dict of events, from which every query builds its lists again."""
+"""A simple reference model of `Delivery`. It keeps one dict of events, and scans the dict for every query."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ class Call:
 
 @dataclass(eq=False)
 class Event:
-    """One matching event as the leader sees it. `done` is "", "settled" or "parked", and any of `leases` settles it."""
+    """The leader's state of one event that matches the subscription.
+
+    `done` is "", "settled" or "parked". A consumer may settle the event with any lease in `leases`.
+    """
 
     position: int
     stream_id: str
@@ -53,7 +56,7 @@ class Event:
 
 @dataclass
 class Leader:
-    """The model of one delivery on the leader."""
+    """The model of how the leader delivers the events of one subscription."""
 
     options: SubscriptionOptions
     events: dict[int, Event] = field(default_factory=dict)
@@ -115,7 +118,7 @@ class Leader:
             self.last_activity.pop(consumer, None)
 
     def refuses(self, consumer: str) -> bool:
-        """Whether the consumer is still overdue with the events that were pushed to it."""
+        """Whether the consumer must get no more events, because it is late with those already pushed to it."""
         return self.calls[consumer].pushed and self.calls[consumer].late
 
     def deliver(self, event: Event, consumer: str, lease: Any, now_ms: int) -> None:
@@ -133,14 +136,14 @@ class Leader:
             self.resume(call, now_ms)
 
     def resume(self, call: Call, now_ms: int) -> None:
-        """Moves the consumer to the next event that it was sent."""
+        """Moves the consumer on to the next leased event of `call`, and starts that event's ack timeout."""
         waiting = [event for event in call.sent if event.lease and event.call is call and not event.reached]
         call.at = waiting[0] if waiting else None
         if call.at:
             call.at.reached, call.at.due_ms = True, now_ms + self.options.ack_timeout_ms
 
     def receive(self, event: Event, now_ms: int) -> None:
-        """Records that the event's consumer settled or extended it."""
+        """Records that a consumer has settled the event or extended the event's lease."""
         call = event.call
         if call is None:
             return
@@ -157,14 +160,14 @@ class Leader:
             self.resume(call, now_ms)
 
     def busy_ms(self, call: Call) -> int:
-        """When the consumer last acted on an event from this call or an earlier one."""
+        """Returns the last time at which the consumer acted on an event of `call` or of an earlier pull or push."""
         number, last_seen_ms = (
             self.last_activity.get(call.consumer, (0, 0)) if call.consumer in self.consumers else (0, 0)
         )
         return max(call.last_seen_ms, last_seen_ms if number <= call.number else 0)
 
     def _is_behind(self, event: Event, call: Call) -> bool:
-        """Whether an earlier event of its ordered stream is unsettled and not leased to this call."""
+        """Whether `event` must wait for an earlier unsettled event of its ordered stream that `call` has not leased."""
         before = [each for each in self.stream(event.stream_id) if each.position < event.position]
         return self.options.ordered and any(
             not each.done and not (each.lease and each.call is call) for each in before
@@ -174,7 +177,10 @@ class Leader:
         event.lease, event.holder, event.again = None, "", True
 
     def release_slot(self, event: Event, now_ms: int) -> None:
-        """Moves the consumer to its next event if it was working on this one, whose lease has ended."""
+        """Handles the end of the lease of `event`.
+
+        A consumer that was working on `event` moves on to its next event.
+        """
         if event.call and event.call.at is event:
             self.resume(event.call, now_ms)
 
@@ -247,8 +253,9 @@ class Leader:
     def _expire_lease(self, event: Event, now_ms: int) -> None:
         """Expires the event's lease.
 
-        An event that the consumer skipped expires alone. If the consumer is working on the event, everything sent
-        to it expires, unless the consumer was recently active.
+        If the consumer has skipped the event, only this lease expires. If the consumer is working on the event, the
+        leases of all events sent to the consumer expire. In that case, recent activity of the consumer postpones the
+        expiry.
         """
         call, lapsed = event.call, [event]
         assert call is not None

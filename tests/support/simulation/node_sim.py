@@ -96,7 +96,7 @@ class Simulation:
             "reserve_bytes": 0,
         }
         config = small(directory / name, **storage)
-        # With a directory of its own the store's file is not where the catalogue is.
+        # For a quarter of the seeds, the store's file is in a different directory from the catalogue.
         own = directory / name / "elsewhere" if self.seed % 4 == 1 else None
         stores = tuple(msgspec.structs.replace(store, data_dir=own) for store in config.stores)
         return msgspec.structs.replace(

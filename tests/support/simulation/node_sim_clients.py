@@ -29,7 +29,7 @@ from shoal.types import ANY_VERSION, NO_STREAM, Consistency, Delivered, Event, E
 
 STREAMS = ("a", "b", "c", "d")
 DELETED = "d"
-"""The stream that is deleted occasionally. Its deleted events are not delivered."""
+"""The stream that clients occasionally delete. Consumers may therefore miss some events of this stream."""
 STORE = "main"
 TIMEOUT_S = 6.0
 CONSISTENCIES: tuple[Consistency, ...] = ("local", "leader", "linearizable")

@@ -63,7 +63,7 @@ RARE = ("answered before it is durable", "one cut off leads on and asks nobody")
 
 @contextmanager
 def applied(name: str | None) -> Iterator[None]:
-    """Break the rule while simulations run."""
+    """Inject the bug called `name` for the duration of the block. None injects no bug."""
     with pytest.MonkeyPatch.context() as patch:
         match name:
             case None:

@@ -1,4 +1,4 @@
-"""The seeds of the long sets: always the same ones in `make test`, new ones in each round of `make soak`."""
+"""Seeds for the long randomised tests. They are fixed in `make test`, and new in each round of `make soak`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def in_soak(count: int) -> int:
 
 
 def quick_first(values: Iterable[Any]) -> list[Any]:
-    """Parameters of a test that takes seconds with each: the first in `make test`, the others in `make soak`."""
+    """Returns parameters for a slow test. `make test` runs only the first value, and `make soak` runs the others."""
     first, *others = values
     many = [value if isinstance(value, tuple) else (value,) for value in others]
     return [first, *(pytest.param(*value, marks=pytest.mark.soak) for value in many)]

@@ -1,4 +1,4 @@
-"""The order and the pauses with which an outbox delivers, against a scripted target."""
+"""An outbox sends notices to a scripted target. The tests check their order and the pauses between attempts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which rules and targets are valid, and how their secrets are hidden. These tests open no connections."""
+"""Validation of alarm rules and targets, and the hiding of their secrets. These tests open no connections."""
 
 from __future__ import annotations
 

@@ -182,7 +182,7 @@ class TestNotTrusted:
         assert not event_time.trusted
 
     def test_the_order_does_not_follow_a_jump_ahead_of_synchronised_time(self) -> None:
-        """The clock may be wrong only for an hour, but the ordering time can never decrease."""
+        """A jump of the clock may be corrected soon, but the time that orders events could never move back."""
         clock, event_time = FakeClock(), EventTime()
         stamp(event_time, clock, 0)
         clock.advance(5000)
@@ -215,7 +215,7 @@ class TestNotTrusted:
 
 
 class TestEmptyStore:
-    """An empty store has no last event to count from."""
+    """Timestamps in an empty store, where the clock cannot be compared with the time of a previous event."""
 
     @pytest.mark.parametrize(
         ("reading_us", "expected_us"),

@@ -1,4 +1,4 @@
-"""A client of several nodes applies nothing twice when the leader changes, hangs or loses a response.
+"""A client never applies a write twice, even if the leader changes, the leader hangs, or a response is lost.
 
 The client tries another node after `attempt_ms` of real time, 200 ms here. Everything else uses a fake clock.
 """
@@ -300,7 +300,7 @@ async def test_the_outcome_is_unknown_and_lists_the_ids_if_no_node_responds(clie
         (problem(429, "too-busy"), OutcomeUnknown, "unknown"),
         (no_leader(), OutcomeUnknown, "unknown"),
         (problem(403, "forbidden"), ShoalError, "unknown"),
-        # A delete could make -1 valid again while the first attempt is still in flight.
+        # The first attempt expects no stream (-1). It may be in flight, and would succeed after a delete.
         (
             problem(409, "wrong-expected-version", stream_id="s", expected_version=-1, actual_version=4),
             WrongExpectedVersion,

@@ -1,4 +1,4 @@
-"""`connect` without an address uses the environment, as the command line does. With one, it ignores it."""
+"""Like the command line, `connect` reads environment variables. If an address is given, they are ignored."""
 
 from __future__ import annotations
 

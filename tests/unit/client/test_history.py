@@ -1,4 +1,4 @@
-"""A client remembers which history its positions belong to, and sends that history with them."""
+"""A client sends the store's history id along with positions. The id changes when the store is restored."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ async def clients():
 
 
 def sent(node: ScriptedNode) -> list[str | None]:
-    """Returns the history header of each request."""
+    """Returns the `Shoal-History` header of each request that the node received."""
     return [seen.headers.get("Shoal-History") for seen in node.seen]
 
 

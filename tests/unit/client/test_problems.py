@@ -1,4 +1,4 @@
-"""An error that a node raises reaches the client's caller with the same class and facts."""
+"""An error that a node raises reaches the client's caller with the same class and the same `facts` dict."""
 
 from collections.abc import Iterator
 

@@ -254,7 +254,7 @@ async def test_a_consumer(clients):
 
 
 async def test_a_consumer_begins_its_next_keep_alive_before_the_last_one_ends(clients):
-    """The node notices that a consumer's process has ended only while such a request is open."""
+    """A node can detect that a consumer's process has ended only while a keep-alive request is open."""
     waits, overlapping = [], asyncio.Event()
 
     async def hold_open(request):
@@ -409,7 +409,7 @@ async def test_a_long_poll_adds_its_wait_to_the_timeout(clients):
 
 async def test_a_long_poll_gets_its_full_wait_on_the_next_node_after_one_hangs(clients):
     async def hang(request):
-        clients.clock.advance(1_000 + 2_500)  # the real time after which this attempt is abandoned
+        clients.clock.advance(1_000 + 2_500)  # the poll's wait plus the timeout of one attempt
         return await hang_up(request)
 
     async with ScriptedNode(hang) as stuck, ScriptedNode(NOTHING) as healthy:

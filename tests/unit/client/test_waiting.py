@@ -1,4 +1,4 @@
-"""Tails and pulls block no other call, and a call that was never sent reports "not-applied"."""
+"""A waiting tail or pull does not block other calls. A call that was never sent reports "not-applied"."""
 
 from __future__ import annotations
 

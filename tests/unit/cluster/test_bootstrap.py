@@ -94,7 +94,7 @@ class TestClusterFormation:
 
 
 class TestGrants:
-    """When a node grants a request, and to which node."""
+    """The rules by which a node grants or refuses another node's request to bootstrap a cluster."""
 
     def asked(self, machine: Bootstrap, sender: str = "a", members: tuple = MEMBERS) -> object:  # type: ignore[type-arg] # a tuple of members
         machine.step(sender, AskGrant(members), 0)
@@ -157,7 +157,7 @@ class TestGrants:
 
 
 class TestInitiator:
-    """Which grants the initiating node accepts."""
+    """The node that initiates a bootstrap counts only valid grants from the other members."""
 
     def test_grants_for_other_lists_and_from_non_members_do_not_count(self) -> None:
         machine = promised("a")

@@ -1,4 +1,4 @@
-"""An old copy of a member's card is recognised by its start number, without false positives."""
+"""A member that runs from an old copy of its SD card is detected by its boot count, without false positives."""
 
 from __future__ import annotations
 

@@ -219,7 +219,7 @@ async def test_a_disk_failure_stops_the_node_and_nothing_is_acknowledged() -> No
 async def test_a_write_to_a_full_disk_is_retried_and_not_acknowledged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The other members continue. This member acknowledges the entry only when it has had space to write it."""
+    """The other members can continue. This member acknowledges the entry only after a retry has written it."""
     later: list[Callable[[], None]] = []
     node = FakeNode("B")
     node.error = DiskFull("no room")
@@ -238,7 +238,7 @@ async def test_a_write_to_a_full_disk_is_retried_and_not_acknowledged(
 async def test_a_write_is_not_retried_while_the_node_becomes_the_sole_voter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The retry would write the same indexes twice, the second time with entries of an earlier term."""
+    """Becoming the sole voter writes new entries. A retry would then write older entries at the same indexes."""
     later: list[Callable[[], None]] = []
     node = FakeNode("B")
     node.error = DiskFull("no room")
@@ -320,7 +320,7 @@ async def test_no_read_waits_for_a_driver_that_has_stopped() -> None:
 
 
 async def test_a_leader_with_a_full_disk_tries_one_transfer_and_then_reports_it() -> None:
-    """Another member may have space. If none takes over, the client gets the error and no transfer follows."""
+    """The leader tries a transfer because another member may have space. If that fails, the client gets DiskFull."""
     node = FakeNode()
     node.fits = lambda size: False
 

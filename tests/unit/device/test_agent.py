@@ -108,9 +108,9 @@ class FakeBoard:
 
 @dataclass
 class MemoryStream:
-    """One stream with the store's rules for event ids; each append raises the next of `failures`.
+    """A fake stream with the store's rules for event ids. Each append raises the next error in `failures`.
 
-    An outcome of "applied" or "unknown" stores the batch before it fails: the response was lost.
+    If the error's outcome is "applied" or "unknown", the batch is stored first, as if only the response had been lost.
     """
 
     events: list[NewEvent] = field(default_factory=list)
@@ -302,7 +302,7 @@ async def test_a_full_buffer_drops_the_oldest_readings_and_reports_how_many() ->
         stream.failures.clear()
         await harness.time.advance(20_000)
         numbers = harness.stream.numbers()
-        assert numbers[0] == 0  # the batch that was tried stays as it is
+        assert numbers[0] == 0  # readings are never dropped from a batch that was already sent
         assert numbers == sorted(set(numbers))
         missing = numbers[-1] + 1 - len(numbers)
         reported = [event.data.get("measurements_dropped", {"$sum": 0})["$sum"] for event in stream.events]

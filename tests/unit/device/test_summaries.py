@@ -91,7 +91,7 @@ def test_invalid_values_are_skipped() -> None:
 
 async def test_each_minute_is_summarised_when_the_next_begins(store: Store) -> None:
     summaries = summaries_of(store)
-    assert await summaries.poll()  # It polls again soon, because the first reading is about to arrive.
+    assert await summaries.poll()  # True requests another poll soon, because the first reading is due.
     with pytest.raises(StreamNotFound):
         await minutes(store)
     await store.streams.append(STREAM, -2, [NewEvent("board_agent_started", {}), *map(reading, range(150))])
@@ -114,7 +114,7 @@ async def test_a_summary_has_the_timestamp_of_its_last_reading(store: Store) -> 
     await poll_until_idle(summaries_of(store))
     first, second = await minutes(store)
     assert first.clock_us == START_US + 59_000_000
-    assert second.clock_us == second.epoch_us  # Its readings have no `occurred_at`.
+    assert second.clock_us == second.epoch_us  # The second minute's readings have no `occurred_at`.
     assert await store.streams.read(MINUTES, since=START_US) == [first]
 
 

@@ -258,7 +258,7 @@ def test_bad_usage_exits_with_2_and_explains_the_correction(
 
 
 def test_an_invalid_line_reports_how_many_events_were_appended() -> None:
-    """Lines are appended as they arrive. The last line has no line end, so it is read after the first."""
+    """Lines are appended as they arrive. The invalid line has no newline, so it is parsed only at end of input."""
     store = Recorder()
     result = run("append", "s", "t", "-", store=store, stdin="1\n{")
     assert result.exit_code == 2

@@ -1,4 +1,4 @@
-"""Which data directories the commands that work on a node's files accept."""
+"""Validation of the data directory by the commands that work directly on a node's files."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ async def test_keys_kill_and_start_and_pause_and_continue(cluster) -> None:
     assert await responds(cluster, 0)
     for nonsense in ("", "k", "k3", "x1", "k0", "kill 1"):
         assert "a node from 1 to 2" in await run_keys(cluster, nonsense)
-    await run_keys(cluster, "p1")  # Teardown must stop a paused node too.
+    await run_keys(cluster, "p1")  # Leave n1 paused, to check that teardown can stop a paused node.
 
 
 async def test_a_node_that_exits_stays_down_and_is_reported(cluster, capsys) -> None:

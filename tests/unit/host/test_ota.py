@@ -1,4 +1,7 @@
-"""The plan of a rollout, and which members it relies on. Whole updates are in tests/firmware/test_rollout.py."""
+"""Planning a firmware rollout, and deciding which members count as available.
+
+Complete updates are tested in tests/firmware/test_rollout.py.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The tools, unlike a node, accept network shares and FAT, which cannot sync directories or restrict access."""
+"""The `shoal` commands can write to network shares and FAT, although a node refuses to.
+
+These file systems cannot sync directories or restrict access to files.
+"""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ SHARED = {"--type", "--tag", "--any-tag", "--pattern", "--since", "--until", "--
 OWN = {("append", "--tag"), ("aggregate", "--until"), ("ca rename", "--data-dir"), ("lab", "--data-dir")} | {
     ("restore", "--data-dir")
 }
-"""Options that set a value or limit a fold, whereas the same name selects in other commands."""
+"""The (command, option) pairs in which an option from `SHARED` has a different meaning than elsewhere."""
 
 
 def shown() -> dict[str, dict[str, str]]:

@@ -1,4 +1,4 @@
-"""Which journal segments are dropped, and that no job is submitted twice."""
+"""Journal retention drops the right segments, and never submits the same background job twice."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_segments_that_the_databases_still_need_are_kept(harness):
 
 
 def test_a_limited_number_of_segments_is_kept_for_a_lagging_member(harness):
-    """Dropping them all at the limit would force a snapshot on a member that lacks only the last one."""
+    """Only the oldest segments are dropped, so a member that lacks only recent entries needs no snapshot."""
     harness.fill(SEGMENTS_KEPT + 3)
     harness.committed(harness.journal.last_index)
     assert harness.journal.segment_count == SEGMENTS_KEPT
@@ -92,7 +92,7 @@ def test_a_witness_keeps_all_segments_that_a_member_lacks(harness):
 
 
 def test_a_job_in_flight_is_not_submitted_again(harness):
-    """A witness checks its journal after every message."""
+    """A witness calls `shorten` after every message, so duplicate jobs would pile up."""
     harness.fill(3)
     while not harness.journal.needs_spare():
         harness.journal.append_records([(Kind.NORMAL, harness.journal.last_index + 1, 1, b"x" * 1_000)])

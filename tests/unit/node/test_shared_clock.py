@@ -15,7 +15,7 @@ DAY_US = 86_400_000_000
 YEAR_US = 365 * DAY_US
 TRIP_MS = 20
 NEAR_US = 50_000
-"""The error that round trips may add to a forwarded time."""
+"""The tolerance for a time received from another node, which network delays make inexact."""
 
 
 class Nodes:
@@ -125,7 +125,7 @@ def test_a_time_set_later_replaces_an_earlier_one_on_every_node() -> None:
     nodes.clocks["b"].set_time(START_US)
     nodes.run_s(10)
     assert max(nodes.error_us(name, START_US + 10_000_000) for name in "abc") < NEAR_US
-    clock = nodes.clocks["c"]  # Event order also follows the new time on a possible next leader.
+    clock = nodes.clocks["c"]  # If c became the leader, it would order events by the corrected time.
     assert (
         clock.event_time.stamp(clock.wall(), clock.monotonic_ms(), START_US).order_us == clock.wall().epoch_us
     )

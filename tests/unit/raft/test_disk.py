@@ -41,7 +41,7 @@ def test_entries_replaced_while_they_were_written_do_not_become_durable() -> Non
 
 
 def test_entries_that_replace_durable_ones_need_their_own_write() -> None:
-    """Paper, figure 2: the durable entry at that index is a different entry."""
+    """Paper, figure 2: the index was durable before, but the disk still holds the replaced entry."""
     cluster = Cluster(logs={"A": [3], "B": [2, 2]}, terms={"B": 3})
     cluster.slow.add("B")
     cluster.inject("B", "A", Append(3, 1, 1, cluster.boards["A"].journal.entries[1:], 2, 0, 1_000))
@@ -82,7 +82,7 @@ def test_followers_may_commit_before_the_leaders_write_completes() -> None:
 
 
 def test_a_follower_applies_only_what_is_durable_in_its_own_journal() -> None:
-    """Otherwise its databases could be ahead of its journal after a power cut."""
+    """Otherwise a follower's databases could be ahead of its journal after a power cut."""
     cluster = led_by_a()
     cluster.slow.add("B")
     index = cluster.propose("A")
@@ -184,7 +184,7 @@ def test_a_sole_voter_waits_for_its_disk() -> None:
 
 
 def test_a_member_whose_disk_hangs_does_not_campaign() -> None:
-    """It could not persist its own vote, so it also ignores TimeoutNow from the leader."""
+    """The member could not persist its own vote. For the same reason, it ignores TimeoutNow from the leader."""
     cluster = led_by_a()
     cluster.slow.add("B")
     cluster.propose("A")

@@ -52,7 +52,7 @@ def test_a_member_with_an_active_leader_ignores_a_candidates_term() -> None:
     """Leader stickiness (thesis 4.2.3): removed members must not disrupt the cluster."""
     cluster = led_by_a()
     cluster.wait(500)
-    for voter in "AB":  # The rule also applies to the leader.
+    for voter in "AB":  # Both the leader A and the follower B ignore the candidate.
         cluster.inject(voter, "C", vote_request(voter, 7))
         assert votes_from(cluster, voter) == []
         cluster.inject(voter, "C", vote_request(voter, 7, pre=True))
@@ -294,7 +294,7 @@ def test_two_leaders_in_one_term_are_a_protocol_violation() -> None:
 
 
 def test_a_member_that_has_lost_data_neither_votes_nor_campaigns() -> None:
-    """An old copy of its data may lack entries that it acknowledged and votes that it granted."""
+    """A member restored from an old copy may have lost entries that it acknowledged and votes that it granted."""
     cluster = Cluster()
     cluster["B"].abstains = True
     cluster.inject("B", "C", vote_request("B", 7))
@@ -336,7 +336,7 @@ def test_a_new_incarnation_confirms_nothing() -> None:
 
 
 def test_losing_the_connection_to_the_leader_starts_an_election_early() -> None:
-    """An election need not wait for the timeout. A lost connection to a follower has no effect."""
+    """Followers campaign before their election timeout. Losing the connection to another follower has no effect."""
     cluster = led_by_a()
     before_ms = cluster["B"].deadline_ms()
     cluster["B"].leader_lost("C", cluster.now_ms)

@@ -1,4 +1,4 @@
-"""The random mark that identifies a cluster's history, and the ids that stores derive from it."""
+"""A restored cluster starts a new history (timeline), identified by a random mark. Stores derive ids from it."""
 
 from __future__ import annotations
 

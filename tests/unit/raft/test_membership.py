@@ -53,7 +53,7 @@ def test_a_configuration_counts_from_when_it_is_appended() -> None:
 
 
 def test_a_removed_member_counts_no_longer_and_gets_nothing() -> None:
-    """Thesis 4.1, for a smaller configuration."""
+    """Thesis 4.1: the new, smaller configuration takes effect as soon as it is appended."""
     cluster = led_by_a("ABCD")
     index = cluster.change("A", without(cluster["A"].configuration, "D"))
     assert cluster.waiting(Append, to="D") == []
@@ -101,7 +101,8 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed() -> None:
     cluster.deliver(rounds=4)
     assert cluster["B"].role == "leader"
     with pytest.raises(ChangeRefused, match="just elected"):
-        cluster.change("B", configuration("BCD"))  # {B, C} could commit this, and {A, D, E} A's change.
+        # {B, C} could commit this while {A, D, E} commit A's change.
+        cluster.change("B", configuration("BCD"))
     cluster.deliver()
     assert cluster.change("B", configuration("BCD")) > 0
 

@@ -1,4 +1,4 @@
-"""Which log entries are cached in memory, which are fetched from the journal, and which can be compacted."""
+"""Caching log entries in memory, fetching them from the journal, and compacting them."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_entries_that_every_member_holds_are_evicted_from_memory() -> None:
 
 
 def test_the_cache_of_entries_that_a_member_lacks_is_bounded() -> None:
-    """The other entries are fetched from the journal when the member returns."""
+    """Entries that do not fit in the cache are fetched from the journal when the member returns."""
     cluster = led_by_a("ABC")
     cluster.crash("C")
     for _ in range(20):

@@ -99,7 +99,7 @@ def test_a_read_response_commits_no_entries_matched_with_an_old_leader() -> None
 
 
 def test_the_round_that_a_follower_caused_brings_it_the_commit_index() -> None:
-    """The follower waits for the read index to commit, and should not have to wait for the next heartbeat."""
+    """The follower cannot serve the read until it knows the commit index, and should not wait for a heartbeat."""
     cluster = led_by_a("ABCDE")
     index = cluster.propose("A")
     cluster.deliver()
@@ -158,7 +158,7 @@ def test_a_leader_being_removed_does_not_count_itself_for_a_read_request() -> No
 
 
 def test_a_new_leader_serves_no_follower_read_before_its_first_commit() -> None:
-    """Thesis 6.4, step 1: confirmation by a quorum does not give the leader the commit index."""
+    """Thesis 6.4, step 1: even a leader that a quorum has confirmed does not yet know the commit index."""
     cluster = led_by_a()
     cluster.crash("A")
     cluster.due("B")
@@ -242,7 +242,7 @@ def test_a_read_request_of_an_old_term_gets_a_response() -> None:
 
 
 def test_reads_fail_when_leadership_changes() -> None:
-    """This also holds when the same node leads again in a later term, because it has dropped the request."""
+    """Reads fail even if the same node leads in the new term, because that node has dropped the read request."""
     cluster = led_by_a()
     cluster.read("B", 1)
     cluster.read("C", 2)

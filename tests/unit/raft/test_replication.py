@@ -46,7 +46,7 @@ def test_an_entry_of_another_term_replaces_the_log_from_there_on() -> None:
 
 
 def test_what_is_committed_is_never_replaced() -> None:
-    """State-machine safety (paper 5.4.3) is checked for the entries and for the entry that precedes them."""
+    """Paper 5.4.3: neither an Append's entries nor its previous entry may contradict a committed entry."""
     cluster = Cluster(logs={"B": [2, 2, 2]})
     cluster.inject("B", "A", append(2, (4, 2), commit=3))
     assert cluster["B"].log.commit == 3
@@ -141,7 +141,7 @@ def test_a_new_leader_begins_with_an_entry_of_its_term() -> None:
 
 
 def test_figure_8_entries_of_an_old_term_are_not_committed_by_counting() -> None:
-    """Paper 5.4.2, figure 8: a majority holds 2/2, and a leader of term 3 could still replace it."""
+    """Paper 5.4.2, figure 8: a majority holds entry 2 of term 2, but the leader of term 3 could still replace it."""
     cluster = Cluster("ABCDE", logs={"A": [2], "B": [2], "E": [3]}, terms=dict.fromkeys("ABCDE", 3))
     cluster.cut("E")
     cluster.due("A")
@@ -267,7 +267,7 @@ def test_the_number_of_messages_in_flight_is_limited() -> None:
 
 
 def test_the_number_of_bytes_in_flight_is_limited() -> None:
-    """Each message is also limited to about one megabyte."""
+    """In addition to the total limit, each message is limited to about one megabyte."""
     cluster = led_by_a()
     size = 700_000
     for _ in range(20):
@@ -290,7 +290,7 @@ def test_the_number_of_bytes_in_flight_is_limited() -> None:
     ],
 )
 def test_figure_7_every_log_is_repaired_in_few_rounds(theirs: list[int]) -> None:
-    """Paper 5.3, figure 7, with conflicts skipped by term."""
+    """Paper 5.3, figure 7: each rejection skips a whole conflicting term, not a single entry."""
     ours = [1, 1, 4, 4, 5, 5, 6, 6, 6]
     cluster = Cluster(logs={"A": ours, "B": theirs, "C": ours}, terms=dict.fromkeys("ABC", 7))
     cluster.cut("B")
@@ -307,7 +307,7 @@ def test_figure_7_every_log_is_repaired_in_few_rounds(theirs: list[int]) -> None
 
 @pytest.mark.parametrize("theirs", [2, 9])
 def test_a_conflict_is_skipped_by_terms_not_entry_by_entry(theirs: int) -> None:
-    """Paper 5.3: one rejection per conflicting term. The leader skips a lower term, the follower a higher one."""
+    """Paper 5.3: one rejection skips a whole term, whether the follower's term is lower or higher than the leader's."""
     logs = {"A": [1] + [5] * 50, "B": [1] + [theirs] * 60, "C": [1] + [5] * 50}
     cluster = Cluster(logs=logs, terms=dict.fromkeys("ABC", 9))
     cluster.cut("B")
@@ -323,7 +323,7 @@ def test_a_conflict_is_skipped_by_terms_not_entry_by_entry(theirs: int) -> None:
 
 
 def test_a_heartbeat_that_overtakes_entries_causes_no_retransmission() -> None:
-    """Heartbeats and entries use separate connections, so a heartbeat names an index that is known to match."""
+    """Heartbeats use a separate connection, so they refer only to an index that the follower is known to have."""
     cluster = led_by_a()
     late = [cluster.propose("A"), *cluster.take(Append, to="B")][1:]
     cluster.due("A")
@@ -389,7 +389,7 @@ def test_a_member_behind_the_log_is_notified_and_gets_no_entries() -> None:
 
 
 def test_a_long_log_that_diverged_before_the_leaders_first_entry_is_behind() -> None:
-    """Paper 7: the entries of a partitioned leader match no other log (tests/evidence, R1 and R2)."""
+    """Paper 7: the old leader needs a snapshot, as the last common entry was compacted (tests/evidence, R1 and R2)."""
     cluster = led_by_a()
     cluster.cut("A")
     for _ in range(50):
@@ -417,7 +417,7 @@ def test_a_member_with_the_entry_before_the_leaders_log_needs_no_snapshot() -> N
 
 
 def test_replication_continues_after_a_snapshot_is_installed() -> None:
-    """Paper 7, and figure 13, rule 6: this includes a member that has entries after the snapshot."""
+    """Paper 7, and figure 13, rule 6. The member may or may not have entries after the snapshot."""
     for has in (0, 2):
         cluster = led_by_a(logs={name: [1] * 5 for name in "ABC"})
         cluster.cut("C")

@@ -1,4 +1,4 @@
-"""Leadership transfer, on request (thesis 3.10) and from a witness. Each test covers one rule."""
+"""Leadership transfer, on request (thesis 3.10) or because a witness was elected. Each test covers one rule."""
 
 from __future__ import annotations
 

@@ -21,7 +21,7 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def saved(authority: Path, place: Path, save: Callable[[str], bytes]) -> tuple[Path, Path]:
-    """The authority's certificate and key, saved again."""
+    """Copies the authority's certificate and key to `place`, encoded with `save`. Returns the two paths."""
     files = tuple(place / name for name in ("ca.pem", "ca-key.pem"))
     for file in files:
         file.write_bytes(save((authority / file.name).read_text()))

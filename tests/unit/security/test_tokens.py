@@ -163,7 +163,7 @@ def test_changes_at_the_same_time_lose_no_token(tmp_path: Path) -> None:
 
 
 def test_a_change_is_on_the_disk_when_it_returns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A new name of a file is durable once its directory is synced."""
+    """The file is replaced by a rename, which is durable only after the directory is synced."""
     steps: list[str] = []
     sync, replace = os.fsync, Path.replace
 

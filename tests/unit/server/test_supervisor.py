@@ -16,7 +16,7 @@ from shoal.testing.clock import FakeClock
 
 
 class Sleeper:
-    """A fake sleep that advances a clock and records each delay. It blocks permanently at call number `limit`."""
+    """A fake sleep that advances a clock and records each delay. Call number `limit` never returns."""
 
     def __init__(self, clock: FakeClock, limit: int = 1000) -> None:
         self.clock, self.limit = clock, limit

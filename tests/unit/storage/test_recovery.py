@@ -200,7 +200,7 @@ async def test_a_start_reports_an_interrupted_confirmation_of_a_feature_level(tm
 async def test_databases_rebuilt_from_the_journal_are_refused_by_earlier_releases_at_once(
     tmp_path, monkeypatch
 ):
-    """An earlier release would apply the entries after the confirmation by its own rules."""
+    """Otherwise an earlier release could open them, and apply entries of a later feature level by its old rules."""
     await filled(tmp_path)
     shutil.rmtree(tmp_path / "db")
 

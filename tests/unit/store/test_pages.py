@@ -1,4 +1,4 @@
-"""`follow` reads up to a count or to the end, however small the pages are."""
+"""`follow` fetches pages until it has the requested number of items or reaches the end, even if pages are short."""
 
 from __future__ import annotations
 

@@ -35,7 +35,10 @@ def store(tmp_path: Path) -> Iterator[sync.Store]:
 
 @pytest.fixture
 def on_its_journal_thread(store: sync.Store) -> Iterator[Callable[[Callable[[], None]], None]]:
-    """Runs a function on the journal thread, which closing waits for, by means of a telemetry handler."""
+    """Returns a function that runs a callback on the store's journal thread, from inside a telemetry handler.
+
+    Closing the store waits for that thread.
+    """
 
     def run(work: Callable[[], None]) -> None:
         done = threading.Event()

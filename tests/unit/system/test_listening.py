@@ -1,4 +1,4 @@
-"""Binding an address succeeds if the machine does not have the address yet, and fails if the port is in use."""
+"""A node can bind an IP address before that address is assigned to the machine. A port in use is an error."""
 
 from __future__ import annotations
 

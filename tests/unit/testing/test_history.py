@@ -1,4 +1,4 @@
-"""Each checker finds its fault in the smallest history that has it, and nothing in the history without it."""
+"""Each checker is given a minimal history with one violation, and must find it. Valid histories must pass."""
 
 from __future__ import annotations
 
@@ -219,7 +219,7 @@ def test_reads_are_monotonic() -> None:
 
 
 def test_reads_of_two_streams_agree_on_one_order() -> None:
-    """After a read has seen position 2 in one stream, later reads must see position 1 in the other."""
+    """Once a read has seen position 2 in stream `t`, a later read of stream `s` must see position 1."""
     unknown = [
         append(1, 0, None, ("a",), outcome="unknown", stream_id="s"),
         append(2, 0, None, ("b",), outcome="unknown", stream_id="t"),

@@ -1,4 +1,4 @@
-"""Histories of a correct store pass the checks with any delays, and each kind of damage to them is found."""
+"""The checkers accept a correct store's histories, however slow its calls are, and reject corrupted histories."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def swap_places(history, rng):
 
 
 def reordered_acks(history, rng):
-    """An append began only after a later one was acknowledged."""
+    """Makes an append begin only after an append at a higher position was acknowledged."""
     acked = [op for op in history.operations if op.kind == "append" and op.applied]
     one, other = sorted(rng.sample(acked, 2), key=lambda op: op.position)
     late = replace(one, invoked_us=other.completed_us + 1, completed_us=other.completed_us + 9)
@@ -82,7 +82,7 @@ def stale_read(history, rng):
 
 
 def early_read(history, rng):
-    """A read ended before the append of an event that it returned began."""
+    """Makes a read return an event whose append began only after the read had ended."""
     seen = rng.choice([op for op in history.operations if op.kind == "read" and op.version >= 0])
     event = history.streams[seen.stream_id][seen.version]
     begun = history.sent[event.event_id].first.invoked_us
@@ -113,7 +113,7 @@ def forget_a_position(history, rng):
 
 
 def misplace(history, rng):
-    """An append does not directly follow its expected version."""
+    """Changes an append's expected version, so that its stored events no longer directly follow that version."""
     held = [op for op in history.appends if op.outcome != "not-applied" and op.expected_version >= -1]
     one = rng.choice([op for op in held if op.events[0].event_id in history.by_id])
     wrong = replace(one, expected_version=one.expected_version + 1)

@@ -37,7 +37,7 @@ def disk(scratch: Path) -> Iterator[PowerCutDisk]:
 
 
 def final_images(disk: PowerCutDisk, count: int = 60) -> Iterator[Image]:
-    """Images of a cut after everything in the log."""
+    """Yields `count` disk images that a power cut after the last logged operation could leave."""
     end = len(disk.log.entries)
     for seed in range(count):
         yield build_image(disk.log, disk.root.parent / "image", end, seed)
@@ -184,7 +184,7 @@ def test_a_rename_is_all_or_nothing(disk: PowerCutDisk) -> None:
 
 
 def test_a_rename_can_be_durable_before_the_content(disk: PowerCutDisk) -> None:
-    """The fault of replacing a file without syncing the new one first."""
+    """This is the classic bug of renaming a new file over an old one without syncing the new file first."""
     settled_file(disk, "f", A)
     fd = disk.files.create(disk.root / "tmp")
     disk.files.write(fd, B, 0)
@@ -396,7 +396,7 @@ def check_against(history: list[bytes], found: bytes, *, bytewise: bool) -> None
 def test_no_single_fate_shows_every_fault(
     fate: fates.Fate, monkeypatch: pytest.MonkeyPatch, disk: PowerCutDisk
 ) -> None:
-    """Each fate is needed, because none alone produces every possible state of two sectors."""
+    """A fate is what a power cut does to unsynced writes. No single fate produces every state of two sectors."""
     monkeypatch.setattr("shoal.testing.power_cut_images.FATES", (fate,))
     fd = settled_file(disk, "f", A * 2)
     disk.files.write(fd, B * 2, 0)

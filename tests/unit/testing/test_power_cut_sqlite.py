@@ -24,7 +24,7 @@ def scratch() -> Iterator[Path]:
 
 
 def run_sqlite(root: Path, synchronous: str) -> PowerCutDisk:
-    """Sixty transactions of two rows each, with checkpoints of all kinds; each is marked when it is done."""
+    """Runs sixty transactions of two rows each, with checkpoints of all kinds. The disk's log marks each commit."""
     disk = PowerCutDisk(root)
     rng = random.Random(5)
     database = apsw.Connection(str(root / "test.db"), vfs=disk.vfs_name)

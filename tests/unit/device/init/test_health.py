@@ -1,4 +1,4 @@
-"""When a board is reset, and when it stays up."""
+"""The health checks that decide whether a board is reset or stays up."""
 
 from __future__ import annotations
 

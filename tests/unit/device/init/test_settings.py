@@ -20,7 +20,8 @@ BLOCK = LAYOUT.blocks["credentials"]
 
 def test_credentials_are_imported_once(tmp_path: Path) -> None:
     paths, card, (_, token) = board_paths(tmp_path), MemoryCard(), make_token("admin")
-    for _ in range(2):  # as after a power cut just before the block was erased
+    # The second pass simulates a power cut before the credentials were erased from the card.
+    for _ in range(2):
         card.write(BLOCK.offset, encode_record(Credentials({"join-token": "once"}, (token,)), BLOCK))
         move_credentials(card, LAYOUT, paths)
     assert TokenFile(paths.store).tokens() == (token,)

@@ -22,7 +22,7 @@ COPIES = [LAYOUT.blocks["environment"], LAYOUT.blocks["environment-copy"]]
 
 
 class SimulatedBoard:
-    """A card with version 1, and a model of the boot script. A bundle's hash is its version here."""
+    """A card with firmware version 1, and a model of the boot script. A bundle's version also serves as its hash."""
 
     def __init__(self) -> None:
         self.card, self.record, self.crashes, self.boots = MemoryCard(), UpdateRecord(), (), count()
@@ -37,7 +37,7 @@ class SimulatedBoard:
             self.card.write(block.offset, encode_environment({"BOOT_ORDER": order}, block.size))
 
     def save(self, record: UpdateRecord) -> None:
-        """The file is replaced atomically. The two writes let the power fail before and after that."""
+        """Saves the record atomically. The two empty writes are points at which the test can cut the power."""
         self.card.write(LAYOUT.data.offset, b"")
         self.record = record
         self.card.write(LAYOUT.data.offset, b"")
@@ -71,7 +71,7 @@ class SimulatedBoard:
         return self.boot()
 
     def conclude(self) -> None:
-        """Confirm or reject the version on trial, as the gate would."""
+        """Confirm or reject the newly booted version, as the health check after an update would."""
         version = self.steps.status().running.version
         if self.steps.on_trial and version == "broken":
             self.steps.give_up(Objection("It is broken.", own_fault=True))

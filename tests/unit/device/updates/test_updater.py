@@ -1,4 +1,4 @@
-"""Which bundles a board accepts, and how it concludes a trial, in fake time."""
+"""How a board validates an update bundle, and then confirms or rejects the new version. Time is simulated."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ _shoal_completion
 
 
 def offered(shell: str, *words: str) -> set[str]:
-    """What the Tab key offers in place of the last of the words."""
+    """Returns the completions that `shell` offers for the last of `words`."""
     if shutil.which(shell) is None:
         pytest.skip(f"{shell} is not installed")
     commands = {

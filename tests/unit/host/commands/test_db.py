@@ -47,7 +47,7 @@ def test_ctrl_c_ends_an_endless_query(data_dir: Path) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         try:
             child = psutil.Process(process.pid)
-            while child.cpu_times().user < 1.5 and process.poll() is None:  # far beyond what starting takes
+            while child.cpu_times().user < 1.5 and process.poll() is None:  # wait until the query is running
                 os.sched_yield()
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=TIMEOUT_S)

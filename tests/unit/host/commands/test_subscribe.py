@@ -15,7 +15,7 @@ from shoal_host.arguments.options import Target
 from tests.support.fixtures.cli import Recorder, run
 
 DEFAULT_TARGET = Target((), None, "main")
-"""Its `on_tail` is the default callback, which does nothing."""
+"""A target whose `on_tail` is the default callback, which does nothing."""
 
 
 class Scripted(Recorder):

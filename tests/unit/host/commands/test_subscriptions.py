@@ -37,7 +37,10 @@ class Shell:
 
 @pytest.fixture
 def shoal(tmp_path: Path) -> Shell:
-    """Positions 1 to 4 in stream a, 5 and 6 in stream b; 2 and 4 are odd, 5 and 6 are odd and rare."""
+    """Returns a shell whose store has positions 1 to 4 in stream `a`, and 5 and 6 in stream `b`.
+
+    Positions 2, 4, 5 and 6 have the tag "odd". Positions 5 and 6 also have the tag "rare".
+    """
     shell = Shell(tmp_path / "data")
     for number in range(4):
         shell("append", "a", "counted", f'{{"n": {number}}}', *(["--tag", "odd"] if number % 2 else []))
@@ -139,7 +142,7 @@ def test_each_kind_of_selection(shoal: Shell, selection: list[str], positions: l
 
 
 def test_a_subscription_for_any_of_several_tags_continues_without_any_tag(shoal: Shell) -> None:
-    """In an earlier release, several tags matched any of them even without --any-tag."""
+    """In an earlier release, an event needed only one of the given tags, even without --any-tag."""
     tags = ["--tag", "odd", "--tag", "rare"]
     shoal("subscribe", "old", *tags, "--any-tag", "--count", "1")
     again = shoal("subscribe", "old", *tags, "--count", "1")

@@ -293,7 +293,7 @@ def test_timestamps_are_not_dropped_for_a_node_that_does_not_support_them(
 
 
 def test_the_id_of_a_row_never_changes(send: Importer) -> None:
-    """Otherwise a later release would store a file again that this one imported."""
+    """If the ids changed between releases, importing the same file after an upgrade would store duplicates."""
     send(CLEAN, *TYPED)
     assert send.shoal.json("read", "s")["events"][0]["event_id"] == "219f2843-8f11-8de4-8b11-79ce4fc080ff"
 

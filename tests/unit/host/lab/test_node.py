@@ -71,7 +71,7 @@ def test_redirected_tls_connections_keep_the_original_server_name(monkeypatch) -
 
 
 def run_until_exit(faults, *options: str) -> subprocess.CompletedProcess[str]:
-    """Run a node until it exits. It needs a subprocess, because it arranges to die with its parent."""
+    """Run a lab node until it exits. A subprocess is needed, because the node ties its life to its parent process."""
     command = [sys.executable, "-m", "shoal_host.lab.node", "--faults", str(faults), "--", *options]
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 

@@ -1,4 +1,4 @@
-"""The lab's report: the operations during each fault, and that a run which proves nothing fails."""
+"""The lab's report counts the operations during each fault. A run that proves nothing is reported as failed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ SECOND = 1_000_000
 
 
 def lines(nodes=3, faults=("kill",), *, acks_s=(1, 2, 4, 7), stays=((3, 5, 8),)):
-    """One append acknowledged at each of `acks_s`, and faults of (begin, end, over) in seconds."""
+    """Returns a run's records, with one append acknowledged at each time in `acks_s`.
+
+    Each item of `stays` is a fault: the seconds at which it began, ended, and had no more effect.
+    """
     events = [(f"e{n}", n, n + 1) for n in range(len(acks_s))]
     appends = [
         append(n, round((at - 0.5) * SECOND), round(at * SECOND), events[n]) for n, at in enumerate(acks_s)

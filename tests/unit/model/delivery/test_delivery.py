@@ -62,7 +62,7 @@ def test_the_checkpoint_skips_positions_that_do_not_match() -> None:
     bench.lease()
     assert bench.delivery.reached == 0
     bench.ack(1)
-    assert bench.delivery.reached == 0  # the ack is not replicated yet
+    assert bench.delivery.reached == 0  # `reached` advances only once the ack is replicated
     bench.replica.position = 7
     assert bench.settle().checkpoint == 7
     assert bench.delivery.reached == 7

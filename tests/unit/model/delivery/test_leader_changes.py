@@ -29,7 +29,7 @@ def test_an_earlier_leaders_lease_settles_an_event_that_was_not_leased_again() -
 
 
 def early() -> tuple[Bench, Lease, list[object]]:
-    """Returns a new leader that has read nothing yet, its predecessor's lease of position 2, and the rows."""
+    """Returns a new leader that has read nothing, the old leader's lease of position 2, and the unread rows."""
     bench = Bench("aaa")
     bench.lease()
     (token,) = bench.tokens(2)
@@ -353,7 +353,7 @@ def test_a_stream_stays_blocked_when_the_ack_of_a_replay_is_reverted() -> None:
 
 
 def test_a_late_nack_of_a_later_event_does_not_block_an_ordered_stream() -> None:
-    """The lease is from before the restart. The event is redelivered, but only after the earlier events."""
+    """The nack uses a lease from before the restart. Event 2 is redelivered, but only after event 1 is acked."""
     bench = Bench("aaa", ordered=True)
     bench.lease()
     (late,) = bench.tokens(2)

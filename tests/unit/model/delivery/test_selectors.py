@@ -1,4 +1,4 @@
-"""Selectors: the events that each type matches, the index that it uses, and its wakeup routes."""
+"""For each type of selector: the events that it matches, the index that it uses, and the appends that wake it."""
 
 from __future__ import annotations
 

@@ -283,7 +283,7 @@ def test_a_retried_replay_stays_a_replay() -> None:
     bench.lease()
     bench.nack(1, delay_ms=0)
     bench.lease()
-    bench.ack(1)  # before its failure is replicated
+    bench.ack(1)  # the ack arrives before the preceding nack is replicated
     bench.settle()
     assert bench.parked() == []
 

@@ -106,7 +106,7 @@ def test_a_skipped_event_is_redelivered_and_the_other_leases_stay() -> None:
     bench.later(40)
     assert bench.more("me") == [1]
     assert bench.delivery.in_flight == 3
-    bench.delivery.ack(first, bench.now_ms, HEAD)  # on the same connection, either lease is valid
+    bench.delivery.ack(first, bench.now_ms, HEAD)  # the same consumer may still use its first lease
     assert bench.delivery.is_settled(1)
 
 

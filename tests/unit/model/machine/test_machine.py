@@ -233,7 +233,7 @@ def test_the_id_of_a_deleted_event_is_refused(store, again, reopened):
 
 
 def test_at_level_1_the_id_of_a_deleted_event_is_a_duplicate(store):
-    """The first release acknowledged such entries as duplicates, so a replay must always decide the same."""
+    """The first release treated this append as a duplicate. A replay of its log must reach the same result."""
     again = Append("main", [Write("soft", NO_STREAM, [event("soft-one")])])
     assert store.do(again, level=1).result.duplicate
     other = Append("main", [Write("soft", NO_STREAM, [event("soft-one", b"2")])])
@@ -260,12 +260,12 @@ def test_ids_are_known_for_thirty_days_of_the_stores_own_time(store):
 def test_only_the_most_recently_deleted_ids_of_a_store_are_known(store, monkeypatch):
     monkeypatch.setattr(deleted_ids, "KNOWN_IDS", 4)
     store.append("t", NO_STREAM, *(event(f"t-{n}") for n in range(3)))
-    store.delete("t")  # together with the id in `soft`, four ids are known
+    store.delete("t")  # three ids of `t` and one of stream `soft` reach the limit of four
     for stream, known in (("soft", "soft-one"), ("t", "t-0")):
         with pytest.raises(EventDeleted):
             late_retry(store, known, stream)
     store.append("t", NO_STREAM, event("t-3"))
-    store.delete("t")  # the three earlier ids of `t` are kept longer, so they count again
+    store.delete("t")  # this delete renews the three older ids of `t`, so the id of `soft` is forgotten
     assert late_retry(store, "soft-one").change.freed
     with pytest.raises(EventDeleted):
         late_retry(store, "t-0", "t")
@@ -433,7 +433,7 @@ def test_snapshots_get_a_timestamp_and_are_deleted_singly_or_together(store):
 
 
 def test_events_are_later_than_all_snapshots_saved_before_them(store):
-    """With any clock, this order reveals a snapshot that was saved before the event of its version."""
+    """Timestamps must show whether a snapshot was saved before the event at its version, even with a wrong clock."""
     saved = store.do(SaveSnapshot("main", "new", 0, b"1"), clock_us=9_000).change
     store.append("new", NO_STREAM, event(), clock_us=9_000)
     store.append("new", 0, event(), clock_us=10)

@@ -1,4 +1,4 @@
-"""Which values count as numbers in series and alarms, and how a field is found."""
+"""How time series and alarms find a field in an event, and which values they treat as numbers."""
 
 from __future__ import annotations
 

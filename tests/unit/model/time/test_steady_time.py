@@ -1,4 +1,4 @@
-"""The hours of synchronised time add up across restarts, and a wrong clock gains nothing by restarting."""
+"""The hours for which a clock was synchronised add up across restarts. Restarts do not make a wrong clock trusted."""
 
 from __future__ import annotations
 

@@ -72,7 +72,7 @@ def subscribe(store):
 
 
 GENERATION = 21
-"""The generation of the subscription in entry 2: the next event time after the append that precedes it."""
+"""The `generation` of the subscription that entry 2 creates. It is the timestamp that the next event would get."""
 
 CORRECTION = Correction("c", 2, 3, 5)
 REVOKED, GOOD = make_token("admin")[1], make_token("read", streams=["a-*"])[1]
@@ -202,7 +202,7 @@ def test_applying_entries_in_a_batch_equals_applying_them_one_by_one(tmp_path):
 @pytest.mark.parametrize("committed", range(len(LOG) + 1))
 @pytest.mark.parametrize("commit_rows", [1, 1_000])
 def test_a_rollback_and_replay_come_to_the_same_state(tmp_path, committed, commit_rows):
-    """A full disk causes such a rollback. It includes stores created and dropped since the last commit."""
+    """A full disk causes a rollback, which also undoes the creation and dropping of stores since the last commit."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:committed])
     made.commit()
@@ -295,7 +295,7 @@ def test_what_counts_as_a_full_disk(error, full):
 
 
 def test_a_dropped_store_keeps_its_file_until_the_drop_is_durable(tmp_path):
-    """An earlier power cut would bring the store back, and the journal may no longer have its events."""
+    """A power cut before the drop is durable brings the store back, and the journal may no longer have its events."""
     made = engine(tmp_path / "db")
     made.replay(LOG[:3])
     assert made.make_durable().durable_index == 3

@@ -1,4 +1,4 @@
-"""After a Raft snapshot, the journal is reset or keeps the later entries. It also tracks the term of each entry."""
+"""After a Raft snapshot, the journal is reset or keeps the later entries. Each entry's term stays known."""
 
 from __future__ import annotations
 

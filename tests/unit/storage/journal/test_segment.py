@@ -149,7 +149,7 @@ def test_garbage_after_the_last_batch_is_a_torn_tail(garbage, gap):
 
 
 def test_a_flipped_byte_is_corruption_below_synced_to_and_torn_above():
-    """Damage to any byte that a later batch records as durable is never skipped."""
+    """Each batch records how far the file was synced. Damage before that offset is reported as corruption."""
     data, starts = segment(BATCHES)
     padding = {at for batch, start in zip(BATCHES, starts, strict=False) for at in _padding(batch, start)}
     for at in range(HEADER_BYTES, len(data)):

@@ -1,4 +1,4 @@
-"""Series and pages of related events do a limited amount of work, and a sample covers the whole time range."""
+"""Queries for time series and for related events do bounded work. A sampled series covers its whole time range."""
 
 from __future__ import annotations
 

@@ -174,7 +174,8 @@ def test_a_deleted_stream_leaves_nothing_parked_in_any_subscription(store, hard)
     )
     store.apply([StreamDeleted("s", Head(9, 10, tombstoned=hard))], STATE)
     assert (counted(store), positions(store)) == ({"a": 1}, [12])
-    # These were parked before the delete but applied after it, so they could not be read or replayed.
+    # A park may be applied after a delete. Only position 13 is a readable event of the named stream, so only it is
+    # parked.
     store.apply([changed("b", park=[parked(5), parked(13, "t"), parked(14), parked(99)])], STATE)
     assert (counted(store), positions(store, "b")) == ({"a": 1, "b": 1}, [13])
     store.commit(1, 1)
@@ -219,7 +220,7 @@ def redigest(connection):
 
 @pytest.fixture
 def full(store):
-    """Subscription a has parked the even positions from 2 to 20, and is replaying every second one."""
+    """Subscription `a` has parked the even positions from 2 to 20, and is replaying 4, 8, 12, 16 and 20."""
     even = [parked(n, "s" if n <= 10 else "t") for n in range(2, 21, 2)]
     store.apply([changed("a", park=even, replay=[4, 8, 12, 16, 20]), changed("b", park=[parked(3)])], STATE)
     return store.connection
@@ -291,7 +292,7 @@ changes = st.one_of(
 
 @given(st.lists(changes, max_size=25))
 def test_the_tables_match_a_model_of_plain_dicts(history):
-    """This holds for any order of commits, rollbacks and flushes. The second half of stream t stays readable."""
+    """Commits, rollbacks and flushes come in any order. A delete of stream `t` hides only its first five events."""
     with tempfile.TemporaryDirectory() as directory:
         store = store_at(Path(directory) / "main-1.db")
         store.apply([appended("s", 1, 10), appended("t", 11, 10)], STATE)

@@ -51,7 +51,7 @@ def filled(path: Path, schema: int) -> apsw.Connection:
 
 
 class Files(NamedTuple):
-    """The same events with a complete time index, with only the latest blocks indexed, and at feature level 1."""
+    """Three databases with the same events: with a full time index, with a partial one, and at feature level 1."""
 
     known: apsw.Connection
     begun: apsw.Connection
@@ -153,7 +153,8 @@ def test_only_blocks_that_may_overlap_the_time_range_are_scanned(files, backward
     hour = Span(happened_us(7_000), happened_us(7_600))
     scanned = list(candidate_ranges(files.known, hour, 1, EVENTS, backward=backward))
     blocks = {place // BLOCK for low, high, _ in scanned for place in range(low, high + 1)}
-    # The range occurs twice, as the clock was set back. Blocks 3, 4 and 8 have clock jumps, and 16 is not full.
+    # The index covers blocks of positions. The clock was set back, so these times occur in blocks 6 and 7 and again in
+    # 10. Blocks 3, 4 and 8 contain clock jumps, and block 16 is not full.
     assert blocks == {6, 7, 10} | {3, 4, 8} | {16}
     assert scanned == sorted(scanned, reverse=backward)
 

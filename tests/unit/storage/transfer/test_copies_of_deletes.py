@@ -14,7 +14,10 @@ from tests.support.fixtures.transfers import MEMBERS, RECEIVER, StorageNode, app
 
 
 def test_events_deleted_after_they_were_sent_leave_their_ids_or_are_sent_again(tmp_path: Path) -> None:
-    """Stream `s1` was already deleted once at feature level 1. Two events of `s0` are appended again."""
+    """Streams `s0` and `s1` are deleted during the copy, and then two events of `s0` are appended again.
+
+    `s1` was already deleted once before the copy, at feature level 1.
+    """
     with closing(StorageNode(tmp_path / "source")) as source:
         fill(source)
         source.configure(structs.replace(MEMBERS, feature_level=LATEST_LEVEL))

@@ -28,7 +28,7 @@ def source(tmp_path):
 
 
 def test_a_level_that_is_confirmed_meanwhile_ends_the_transfer(source):
-    """The tables would no longer match the manifest."""
+    """A new feature level changes the tables, so they would no longer match the manifest that was sent."""
     exporter = Exporter(source.engine)
     exporter.begin(None)
     assert list(exporter.events())

@@ -102,7 +102,7 @@ def test_the_copy_equals_the_source_and_stays_equal_after_more_entries(source, m
 
 
 def test_an_install_removes_the_previous_data(source, make_target, tmp_path):
-    """This includes the old generation, the old journal, and the old file of a store in its own directory."""
+    """The install removes the old database directory, the old journal, and old store files kept elsewhere."""
     target = make_target()
     target.apply(CreateStore("gone"), CreateStore("own"))
     target.apply(append("gone", "s", 3))
@@ -244,7 +244,7 @@ def test_another_sender_resumes_only_if_it_has_the_same_events(source, make_targ
         other.apply(append("main", f"o{n}", 7))
     other.engine.commit()
     exporter = Exporter(other.engine)
-    # The last store has no events on the other sender.
+    # The first two stores restart from position 0. The new sender has no events in the third store.
     assert [store.after for store in exporter.begin(cursor).stores] == [0, 0, 12]
     exporter.close()
     exporter = Exporter(source.engine)

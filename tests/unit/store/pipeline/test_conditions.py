@@ -1,4 +1,4 @@
-"""A condition is searched before the proposal, blocks no other command, and replays with the same result."""
+"""Append conditions are evaluated before the proposal, block no other command, and replay with the same result."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ async def test_a_match_counts_only_if_no_delete_has_hidden_it_since(node):
 
 
 async def test_a_delete_in_the_same_loop_iteration_is_decided_first(node):
-    """Both are ready at once. The append moves to the next entry, so the delete hides the match."""
+    """The append is deferred to the next entry. By then, the event that would fail its condition is deleted."""
     node.heads["s"] = Head(3)
     node.found = [Hit(7, "s", 3), None]
     node.append("under way")

@@ -285,7 +285,7 @@ async def test_the_outcome_is_not_applied_without_a_leader(pair):
 
 @pytest.mark.parametrize("outcome", ["late", "failed"])
 async def test_the_outcome_is_unknown_if_the_follower_cannot_decide_the_entry(pair, outcome):
-    """Once its entry has arrived, the command is neither among the forwarded ones nor in a local batch."""
+    """Once its entry arrives, a command leaves the table of forwarded commands. Its caller must still get an error."""
     future = pair.follower.append(expected=NO_STREAM, timeout_ms=100)
     await pair.follower.turn()
     await pair.deliver()

@@ -1,4 +1,4 @@
-"""Which errors of forwarded commands become refusals, and how a node closes with commands in flight."""
+"""How a leader reports errors of forwarded commands to followers, and how it closes with commands in flight."""
 
 from __future__ import annotations
 

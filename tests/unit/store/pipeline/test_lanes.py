@@ -1,4 +1,4 @@
-"""Lanes: a busy lane starves no other, the queues are bounded, and every removed command is accounted for."""
+"""Lanes are the bounded queues in which commands wait for a log entry. No lane starves, and no command is lost."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def take(lanes):
 
 
 async def test_every_lane_gets_its_turn(lanes, monkeypatch):
-    """A busy lane does not keep a quiet one waiting for a second entry."""
+    """A command in a quiet lane gets into the next log entry, even if a busy lane could fill that entry."""
     monkeypatch.setattr(module, "ENTRY_COMMANDS", 10)
     busy = [put(lanes, lane=0) for _ in range(100)]
     quiet = put(lanes, lane=1)

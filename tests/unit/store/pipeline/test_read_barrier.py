@@ -150,7 +150,7 @@ async def test_a_stale_read_is_repeated_once_the_read_index_is_applied() -> None
 
 
 async def test_a_read_is_repeated_if_the_read_index_was_applied_while_it_ran() -> None:
-    """It is unknown which of the new entries the read saw."""
+    """Entries were applied during the read, and the read may have missed some of them."""
     follower = Follower(5)
     read = follower.read("early", "late")
     await turns()

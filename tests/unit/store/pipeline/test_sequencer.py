@@ -1,4 +1,4 @@
-"""The sequencer: fair lanes, accurate outcomes, one entry at a time, and exactly one result per command."""
+"""The sequencer queues commands fairly, proposes one entry at a time, and gives each command one accurate result."""
 
 from __future__ import annotations
 
@@ -162,7 +162,7 @@ async def test_a_proposed_command_that_times_out_may_still_be_applied(node):
     node.sequencer._sweep()
     assert future.exception().outcome == "unknown"
     await node.through()
-    assert node.memory.state.position == 1  # it was applied, and the caller gets no second result
+    assert node.memory.state.position == 1  # the append was applied after its caller had timed out
 
 
 # --------------------------------------------------------------------------------- the disk
@@ -270,7 +270,7 @@ async def test_a_known_head_is_not_fetched_again(node):
 
 
 async def test_evicted_heads_are_fetched_again_correctly(node, monkeypatch):
-    """Only heads that SQLite can return again are evicted. The head of an uncommitted stream stays."""
+    """A stream's cached head (its latest version) is evicted only after SQLite has committed the stream's events."""
     monkeypatch.setattr(memory_module, "HEADS_CACHED", 2)
     for n in range(6):
         node.append(f"s{n}", NO_STREAM)
@@ -288,7 +288,7 @@ async def test_evicted_heads_are_fetched_again_correctly(node, monkeypatch):
 
 
 async def test_the_tail_stays_while_an_entry_is_undecided(node):
-    """The entry's read set may come from a database snapshot that is older than the commit."""
+    """Committed rows stay in memory, because the pending entry may have read SQLite before the commit."""
     node.append("a")
     await node.through()
     node.append("b")

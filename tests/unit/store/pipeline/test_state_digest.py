@@ -69,7 +69,7 @@ async def test_a_diverged_member_stops_before_it_applies_the_entry(node: Sequenc
 
 
 async def test_a_digest_for_another_index_is_ignored(node: SequencerHarness) -> None:
-    """A membership change shifts the index, so the digest is skipped and the next entry has a new one."""
+    """A membership change takes the index that the digest was made for. The following entry carries a new digest."""
     await digests(node, 4)
     node.append()
     await node.turn()

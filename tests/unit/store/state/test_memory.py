@@ -84,7 +84,7 @@ def test_committed_rows_are_dropped_and_the_base_advances(memory):
     assert memory.tail.first_version("a") is None
     assert "a" not in memory.tail
     memory.forget(2, 2)
-    assert memory.base == 6  # the base never moves back
+    assert memory.base == 6  # forgetting up to an older position has no effect
 
 
 def test_ids_are_found_in_the_tail_alone(memory):
@@ -162,7 +162,8 @@ def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(me
     monkeypatch.setattr(module, "HEADS_CACHED", 3)
     memory.learn_from_read("no room", Head(1), before)
     memory.forget(7, 6)
-    memory.trim()  # the stream "read" may have grown and been evicted while a read was in flight
+    # After an eviction, a head from an older database read may be stale, and must not be cached.
+    memory.trim()
     assert memory.times_trimmed > before
     memory.learn_from_read("read", Head(3), before)
     assert not any(memory.knows(name) for name in ("no room", "read"))
