@@ -123,7 +123,8 @@ class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not ha
     def of_row(cls, row: tuple[Any, ...], **more: Any) -> Self:
         """Create an event from a stored row. `more` holds the additional fields of a subclass."""
         event = cls(*row[:11], **more)
-        event.clock_raw = row[11] if row[12] is None else row[12]  # faster than a keyword argument
+        # Setting the attribute is faster than passing it to the constructor by keyword.
+        event.clock_raw = row[11] if row[12] is None else row[12]
         return event
 
     @property
@@ -259,7 +260,7 @@ class QueryItem(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fie
 
 
 class Query(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """Matches events that match at least one of `items`."""
+    """A union of query items: an event matches the query if it matches any of `items`."""
 
     items: tuple[QueryItem, ...]
 
@@ -415,7 +416,8 @@ class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, k
     - `streams`, `events`, `bytes`: the amounts affected.
     - `age_counts`: whether the age limit is in effect. This requires a clock that has been synchronised for 24 hours.
     - `notes`: why removal by age is delayed or blocked.
-    - `overrules`, `overruled_by`: the more lenient and the stricter policies for some of the same streams.
+    - `overrules`: more lenient policies that match some of the same streams. This policy takes precedence there.
+    - `overruled_by`: stricter policies that match some of the same streams, and take precedence there.
     """
 
     streams: int
@@ -490,7 +492,7 @@ class SubscriptionStats(msgspec.Struct, frozen=True):
     - `in_flight`: the number of delivered events that await a consumer's response.
     - `waiting`: the number of events that are waiting to be delivered again.
     - `delivered`, `redeliveries`: the totals since the node started.
-    - `holds_after`: the subscription protects the events after this position from removal. None protects no event.
+    - `holds_after`: the position after which the subscription protects events from removal, or None if it does not.
     """
 
     name: str

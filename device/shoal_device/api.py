@@ -33,7 +33,7 @@ from shoal_device.uploads import Uploads
 
 _LIMITS: Final = Limits(body_bytes=CHUNK_BYTES)
 _APP_STOP_S: Final = 20
-"""How long to wait for the user's program to stop. This exceeds the time after which init kills it."""
+"""How long to wait for the user's program to stop. Init kills the program before this time is up."""
 
 
 class Request(NamedTuple):

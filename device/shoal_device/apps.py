@@ -1,6 +1,6 @@
 """Installs the user's program atomically: a power cut leaves either the old version or the new one.
 
-All functions block and raise OSError. The caller must not make concurrent changes.
+All functions do blocking I/O and may raise OSError. The caller must not make concurrent changes.
 """
 
 from __future__ import annotations

@@ -99,7 +99,7 @@ class BoardAgent:
 
 
 def _bind(path: Path) -> socket.socket:
-    """Bind a Unix socket that only the store's user may use. The permissions are set before it listens."""
+    """Bind a Unix socket that only the store's user may use. The socket is returned before it starts listening."""
     path.unlink(missing_ok=True)
     listener = socket.socket(socket.AF_UNIX)
     listener.bind(str(path))

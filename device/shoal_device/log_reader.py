@@ -11,7 +11,7 @@ from shoal_device.paths import BoardPaths
 
 
 def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
-    """Return the service's log output after `cursor`. Blocks.
+    """Return the service's log output after `cursor`. Does blocking I/O.
 
     A cursor consists of an inode number and an offset, because log rotation changes neither.
     """

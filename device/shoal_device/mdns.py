@@ -33,7 +33,7 @@ def question_about(name: bytes, packet: bytes) -> bytes | None:
     """Return the question in `packet` that asks for an address of `name`, or None if there is no valid one."""
     with suppress(struct.error, IndexError, ValueError):
         _, flags, questions, *_ = _HEADER.unpack_from(packet)
-        if flags & 0xF80F:  # a response, or not a standard query
+        if flags & 0xF80F:  # ignore responses and non-standard queries
             return None
         offset = _HEADER.size
         for _ in range(min(questions, _MAX_QUESTIONS)):
@@ -58,7 +58,7 @@ def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
         offset += length + 1
         if length == 0:
             return name, end or offset
-    raise ValueError("the name has no end")
+    raise ValueError("the DNS name has no end: too many labels, or a loop of compression pointers")
 
 
 def response(name: bytes, addresses: Sequence[str], query_id: int = 0, question: bytes = b"") -> bytes:
@@ -83,7 +83,7 @@ class Interface(NamedTuple):
 
 
 def interfaces(paths: BoardPaths) -> set[Interface]:
-    """The board's interfaces that have IPv4 addresses. Blocks."""
+    """Return the board's interfaces that have IPv4 addresses. Does blocking I/O."""
     found: dict[str, list[str]] = {}
     for label, addresses in psutil.net_if_addrs().items():
         found.setdefault(label.partition(":")[0], []).extend(

@@ -23,7 +23,10 @@ from shoal_device.readings import COUNTERS, GAUGES, LAST_VALUES, MEASURED
 SUMMARISED: Final = "board_minute_summarised"
 MINUTE_US: Final = 60_000_000
 MAX_READINGS: Final = 600
-"""The most readings in one summary (a minute at the shortest interval), in case the clock stands still."""
+"""The maximum number of readings in one summary: one minute's worth at the shortest interval.
+
+This limit ends a summary even if the clock stands still.
+"""
 
 Reading = Mapping[str, Any]
 
@@ -58,9 +61,10 @@ class Minutes:
         return completed
 
     def _summary(self) -> NewEvent:
-        """Build the summary event. If the last reading has an `occurred_at`, the summary copies it.
+        """Build the summary event, with the `occurred_at` of the last reading.
 
-        Otherwise the summary has none either, so that a later correction of the clock applies to both.
+        If that reading has no `occurred_at`, neither has the summary. A later clock correction then applies to the
+        summary as it does to the reading.
         """
         data = {
             "minute_epoch_us": self._minute * MINUTE_US,

@@ -36,13 +36,13 @@ BACKOFF_FIRST_S = 0.25
 BACKOFF_MAX_S = 10.0
 FINAL_FLUSH_S = 2.0
 RETRY_OCCURRED_AT_MS = 3_600_000
-"""How long to omit `occurred_at` after the store has refused it because its feature level is too low."""
+"""How long to omit `occurred_at` after a refusal by a store whose feature level is too low for that field."""
 FIRST_READING_MS = 100
 """The delay before the first reading. It is shorter than an interval, but long enough to measure CPU usage."""
 
 
 class Sink(Protocol):
-    """The only stream operation that the agent needs."""
+    """The destination of the readings. Appending is the only stream operation that the agent needs."""
 
     async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
         """Append durably. Repeating a batch succeeds without storing it twice."""
@@ -165,7 +165,10 @@ class Monitor:
             due_ms += interval_ms * max(1, -(-(now_ms - due_ms) // interval_ms))
 
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:
-        """Queue an event. Set `occurred_at` only from a synchronised clock, since the store never corrects it."""
+        """Queue an event.
+
+        `occurred_at` is set only if the clock is synchronised, as the store never corrects that field.
+        """
         occurred_at = wall.epoch_us if wall.quality == "ntp" else None
         self._outbox.put(
             NewEvent(event_type, data, event_id=self._dependencies.new_id(), occurred_at=occurred_at)

@@ -7,7 +7,7 @@ from typing import Final
 
 STORE_USER: Final = 100
 APP_USER: Final = 101
-"""The user ids in the image's /etc/passwd. Each user has a group with the same number."""
+"""`STORE_USER` and `APP_USER` are user ids from the image's /etc/passwd. Each is also the id of the user's group."""
 
 
 class BoardPaths:

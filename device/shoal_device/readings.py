@@ -1,7 +1,8 @@
 """Reads the board's state with psutil, and builds an event from two consecutive readings.
 
-The event's fields are flat, so that `shoal aggregate` can fold them. A gauge overwrites its earlier value. A counter is
-stored as a difference and tagged `$sum`. Folding a board's stream therefore gives its current state and its totals.
+The event's fields are flat, so that `shoal aggregate` can merge a stream's events into one object. In that merge, the
+latest value of a gauge wins. A counter is stored as a difference and tagged `$sum`, so its values are added up. The
+result is the board's current state and its totals.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ def _space(space: Space) -> dict[str, Any]:
 
 
 class PsutilBoard:
-    """Reads this machine. `cpu_percent` covers the time since the previous `read`, or since construction.
+    """Takes readings of this machine. `cpu_percent` covers the time since the previous `read`, or since construction.
 
     With `only_disk`, disk space is reported for that directory alone.
     """

@@ -23,7 +23,7 @@ from shoal.system.listening import take_address
 from shoal_device.paths import BoardPaths
 
 GRACE_S: Final = 60
-"""The port opens when the store has not been ready for this long."""
+"""The agent opens its fallback listener, the repair port, once the store has not been ready for this long."""
 
 
 def public_reason(status: SystemStatus) -> str:
@@ -52,7 +52,7 @@ class RepairPort:
         self._listening: AsyncExitStack | None = None
 
     async def update(self, status: SystemStatus, now_s: float) -> None:
-        """Open or close the port as the status requires. Raises OSError."""
+        """Start or stop listening, depending on the board's status. Raises OSError."""
         if status.store_ready or self._ready_s is None:
             self._ready_s = now_s
         self._reason = public_reason(status)
@@ -87,7 +87,7 @@ class RepairPort:
         self._report(f"{self._reason} The agent listens at {'http' if tls is None else 'https'}://{address}")
 
     def _store_settings(self) -> config.Config:
-        """Load the store's configuration. The fallback listens on all addresses, with the board's certificate."""
+        """Load the store's configuration. If that fails, default to all addresses and the board's certificate."""
         try:
             return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
         except (FileNotFoundError, ConfigError) as error:

@@ -27,8 +27,8 @@ MARK: Final = "default_retention_bytes"
 class DefaultRetention:
     """Sets the default retention policy, once, for each of `stream_ids` that has no policy yet.
 
-    A marker event in the first stream records that this was done. Snapshots of that stream preserve the marker after
-    the event itself is removed.
+    It then appends a marker event to the first of these streams, so that the policy is never set again. Retention may
+    remove that event later, but the stream's snapshots preserve the marker.
     """
 
     def __init__(
@@ -68,7 +68,9 @@ class DefaultRetention:
         free = [each for each in self._stream_ids if not any(matches(each) for matches in patterns)]
         for stream_id in free:
             if await self._events(stream_id) > self._kept_bytes // LARGE_EVENT_BYTES:
-                self._warn_once(f"{stream_id} already has many events, which are not removed automatically")
+                self._warn_once(
+                    f"{stream_id} already has many events, which a default policy might remove at once"
+                )
                 return False
         for stream_id in free:
             await self._store.retention.set(stream_id, max_bytes=self._kept_bytes)

@@ -33,7 +33,7 @@ READINGS_PER_SNAPSHOT: Final = 3_600
 SUMMARIES_PER_SNAPSHOT: Final = 1_440
 
 REFUSED: Final = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned)
-"""Errors that retrying cannot fix. Readings then continue without summaries."""
+"""Errors that retrying cannot fix. After one of them, the agent still records readings but writes no summaries."""
 
 
 def minutes_stream(stream_id: str) -> str:
@@ -51,7 +51,7 @@ class PeriodicSnapshots:
         self._last: int | None = None
 
     async def advance(self, version: int) -> None:
-        """Save the snapshots that are due up to `version`. Skip them if the events that they need were removed."""
+        """Save the snapshots that are due up to `version`, except those whose source events were already removed."""
         if self._last is None:
             self._last = await self._find()
         while version - self._last >= self._every:
@@ -123,7 +123,8 @@ class Summaries:
     async def poll(self) -> bool:
         """Summarise the next page of readings. Returns True if more follow, or if the stream does not exist yet.
 
-        The default retention policy is set only once all readings are summarised.
+        After the last page, set the default retention policy. Setting it sooner could remove readings that have no
+        summary yet.
         """
         if self._next is None:
             self._next = await self._resume()

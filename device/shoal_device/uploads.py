@@ -68,7 +68,7 @@ class Uploads:
             return self.state(sha256)
 
     def adopt(self, sha256: str, file: Path) -> None:
-        """Move `file` into the directory as if it had been uploaded. It must be on the same file system."""
+        """Move `file` into the upload directory as if it had been uploaded. Both must be on one file system."""
         with file.open("rb") as content:
             os.fsync(content.fileno())
         with self._lock:

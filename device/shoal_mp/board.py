@@ -7,7 +7,8 @@ import machine
 
 _RP2 = sys.platform == "rp2"
 _CONTROL = 0x400D8000 if "RP2350" in sys.implementation._machine else 0x40058000  # noqa: SLF001
-# The RP2 SDK sets this register when it enables the watchdog, and clears it before a software reset.
+# This register tells a watchdog timeout from a software reset. The RP2 SDK sets it when enabling the watchdog, and
+# clears it before a software reset.
 _SCRATCH = _CONTROL + 0x1C
 
 
@@ -33,7 +34,7 @@ async def feed() -> None:
 def stop() -> None:
     """Disable the watchdog (on an ESP32, postpone it by 30 minutes).
 
-    A running watchdog would interrupt a deployment by cable, or the deep sleep of an RP2.
+    A running watchdog would reset the board while files are copied to it over USB, or while an RP2 is in deep sleep.
     """
     if _RP2:
         machine.mem32[_CONTROL] = machine.mem32[_SCRATCH] = 0
@@ -59,7 +60,8 @@ async def keep_connected(config: dict[str, str]) -> None:
             try:
                 if not station.isconnected():
                     station.active(True)
-                    station.disconnect()  # the ESP32 refuses `connect` during an earlier attempt
+                    # The ESP32 refuses `connect` while a previous attempt is in progress.
+                    station.disconnect()
                     await asyncio.sleep(0.1)
                     station.connect(config["ssid"], config.get("password"))
             except OSError as error:

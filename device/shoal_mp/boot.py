@@ -34,7 +34,7 @@ def run() -> None:
     except Exception as error:  # noqa: BLE001 - the device is unattended, so pause and start again
         supervisor.crash(error)  # if even this fails, main.py resets the board
         sleep_s = 5
-    finally:  # also runs on Ctrl-C, which a deployment by cable sends first
+    finally:  # also runs on Ctrl-C, which the host sends before it copies files over USB
         supervisor.device.sync()
         if _BOARD:
             board.stop()
@@ -81,7 +81,7 @@ class Supervisor:
         return sleep_s
 
     def spawn(self, work: "Awaitable[None]") -> None:
-        """Run `work` as a task until the restart."""
+        """Run `work` as a background task until the device restarts. An exception is reported as a crash."""
 
         async def run() -> None:
             try:
@@ -96,7 +96,10 @@ class Supervisor:
         self.sleep_s = max(0, await __import__("app").main(self.device) or 0)
 
     def crash(self, error: BaseException) -> None:
-        """Report the first error since boot, and schedule a restart. Updates can be installed until then."""
+        """Report the first error since boot, and schedule a restart.
+
+        The device still accepts updates while it waits.
+        """
         if self.restart_ms:
             return
         self.restart_ms = self.deadline("retry_s", 60)
@@ -107,7 +110,8 @@ class Supervisor:
             sys.print_exception(error, file)  # type: ignore[attr-defined]
         text = file.getvalue()
         print(text)  # noqa: T201
-        # Report as much of the traceback's end as fits into an event. One escaped character can take 12 bytes.
+        # Report the end of the traceback, and shorten it until the event is small enough. The shortest size always
+        # fits, even if each character takes 12 bytes when escaped.
         for size in (800, 400, 70):
             try:
                 device.emit(
@@ -118,7 +122,10 @@ class Supervisor:
             return
 
     def deadline(self, key: str, seconds: int) -> int:
-        """Return the clock's time plus the seconds in the boot setting `key`, which defaults to `seconds`."""
+        """Return a deadline in clock milliseconds.
+
+        The delay is the boot setting `key`, or `seconds` if that is not set.
+        """
         return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(key, seconds))
 
     async def watch(self) -> float:
@@ -161,7 +168,8 @@ class Supervisor:
         if state["trial"] or version in (0, state["rejected"]) or device.clock.now() < self.retry_ms:
             return False
         try:
-            slots.save(state, update_first=not alone)  # saved now, as the download may exhaust memory
+            # Save the flag before the download, which may exhaust memory.
+            slots.save(state, update_first=not alone)
             from . import ota
 
             await ota.install(device, state, version)

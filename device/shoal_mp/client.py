@@ -5,7 +5,7 @@ import json
 import os
 import struct
 
-# Import the large modules first, or compiling them fragments a 64 KB heap too much.
+# Import the large modules first. Compiling them later would fragment a 64 KB heap too much.
 # isort: off
 from .transport import Connection, authentic, mac, probe
 from .log import Log
@@ -64,7 +64,8 @@ class Client:
                     if not self.retry_s:  # do not replace a node's refusal with another node's timeout
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
-                    # An idle connection may just have gone stale, so its failure does not rule out its node.
+                    # Index 0 is the already open connection, which may merely have gone stale. If it fails without a
+                    # refusal, its node may be tried again.
                     if index or self.retry_s:
                         tried.append(url)
                 else:
@@ -80,7 +81,8 @@ class Client:
         """Send the records that are in the log now. Does not wait for records that are added meanwhile."""
         log = self.log
         last = log.last
-        # Send `hello` on a new connection, if the acknowledged position is unknown, or if there is nothing to send.
+        # Send `hello` in three cases: the connection is new, the acknowledged record number is unknown, or there are no
+        # records to send.
         if not self.connection.writer or log.mark in (0, last):
             await self.exchange("hello")
         setbacks = 0
@@ -90,14 +92,18 @@ class Client:
                 break
             await self.exchange("events", struct.pack("<IHI", first, count, previous), data)
             if log.mark < first:
-                # Allow one batch without progress, which happens when the log has diverged and takes a new id.
+                # Allow one batch without progress. That happens when the local log no longer matches the node's copy,
+                # and starts over under a new id.
                 setbacks += 1
                 if setbacks > 1:
                     raise OSError("batch not stored")
         return True
 
     async def fetch(self, version: int, name: str, offset: int) -> bytes:
-        """Download up to 1024 bytes of a release's file from `offset`, or b"" at its end. Raises OSError."""
+        """Download up to 1024 bytes of a release's file from `offset`. Raises OSError.
+
+        Returns b"" at the end of the file.
+        """
         data: bytes | None = await self.attempt(
             self.exchange, "file", struct.pack("<II", version, offset), name.encode()
         )
@@ -116,7 +122,7 @@ class Client:
             answer = await asyncio.wait_for(
                 self.connection.post(path, head, *parts, signature), config.get("timeout_s", 15)
             )
-        except BaseException:  # even on cancellation, since a late response could still arrive
+        except BaseException:  # close even on cancellation, since a late response could still arrive
             self.connection.close()
             raise
         if len(answer) < 48 or not authentic(key, b"ack" + signature, answer):

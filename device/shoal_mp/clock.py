@@ -31,20 +31,25 @@ class Clock:
     def now(self) -> int:
         """Read the clock. Ticks wrap around, so this must be called at least every 12 days."""
         ticks = time.ticks_ms() if hasattr(time, "ticks_ms") else time.monotonic_ns() // 1_000_000
-        # 32-bit ports wrap at 2**30 ticks. Other ports wrap at a multiple of that, so this mask suits them all.
+        # The tick counter wraps at 2**30 on 32-bit boards, and at a multiple of that elsewhere. This mask suits both.
         self._ms += (ticks - self._ticks) & 0x3FFFFFFF
         self._ticks = ticks
-        # Save the offset from the RTC on every call, because NTP may change the RTC at any time.
+        # Save this clock's offset from the RTC, to restore the clock after deep sleep. Do so on every call, because NTP
+        # may change the RTC at any time.
         if self.memory:
             self.memory(struct.pack("<4s4sqq", b"EVC1", self.id, self._ms - _rtc_ms(), self.offset_ms))
         return self._ms
 
     def stamp(self) -> tuple[int, int]:
-        """Return (quality, milliseconds). Quality is 1 for time from a node, 2 for the RTC, and 0 for `now()`."""
+        """Return (source, milliseconds) for an event.
+
+        The source is 1 for a node's time, 2 for the RTC, 0 for `now()`.
+        """
         now, rtc_ms = self.now(), _rtc_ms()
         if self.offset_ms:
             return 1, now + self.offset_ms
-        if rtc_ms > 1_735_689_600_000:  # 2025; an RTC that nobody has set starts in 2000 or 2021
+        # The threshold is 1 January 2025. An RTC that was never set starts in 2000 or 2021.
+        if rtc_ms > 1_735_689_600_000:
             return 2, rtc_ms
         return 0, now
 

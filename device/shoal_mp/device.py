@@ -15,11 +15,12 @@ class Device(Client):
         super().__init__(path, version)
         self.inherited = self.log.last  # the last record number written before this boot
         self._unsynced: list[bytes] = []
-        self._due_ms = 0  # when the oldest unsynced event must be on flash
+        self._due_ms = 0  # the deadline for writing the oldest unsynced event to flash
         self._wake = asyncio.Event()
         clock = self.clock
         if not clock.woke:
-            # The random bytes make the logs of two devices diverge even if their flash was cloned.
+            # Two devices with cloned flash share a log id. The random bytes make their logs differ, so that a node can
+            # tell them apart.
             boot = {"reset_cause": clock.reset_cause, "version": version, "random": os.urandom(6).hex()}
             self.emit("device.booted", boot, urgent=True)
 
@@ -40,9 +41,13 @@ class Device(Client):
         return True
 
     def sync(self) -> bool:
-        """Write the buffered events to flash. If some are lost, return False and report them in `device.dropped`."""
+        """Write the buffered events to flash. Returns False if some were lost.
+
+        A `device.dropped` event reports the loss once the flash accepts writes again.
+        """
         log = self.log
-        self.clock.now()  # tracks the wraparound of the ticks, and prepares for deep sleep
+        # Reading the clock tracks the tick counter's wraparound, and saves the time for deep sleep.
+        self.clock.now()
         lost = len(self._unsynced) - log.append(self._unsynced)
         self._unsynced = []
         log.dropped += lost

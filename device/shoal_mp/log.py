@@ -40,9 +40,9 @@ def _scan(data: memoryview, seq: int, stop: int) -> "Iterator[tuple[int, int, in
             intact_end = end
             yield seq, previous, crc, start, end
         elif start == intact_end:
-            # This record is damaged, so try every offset for the next record. Its CRC depends on this record's CRC, so
-            # try both the stored and the recomputed value. To save time, only the first of consecutive damaged records
-            # gets this search.
+            # This record is damaged, so search every offset for the next record. CRCs are chained, so test each
+            # candidate against both the stored and the recomputed CRC of the damaged record. To save time, only the
+            # first of consecutive damaged records gets this search.
             computed = _chain(previous, seq, b"")
             for candidate in range(start + 7, start + 1031):
                 computed = crc32(data[candidate - 1 : candidate], computed)
@@ -74,7 +74,7 @@ class Log:
         self.last = 0  # the number of the newest record
         self.mark = 0  # the number of the newest record that a node has acknowledged
         self.crc = 0  # the CRC of the newest record
-        self._size = 0  # the size of the newest segment, or 0 if nothing may be appended to it
+        self._size = 0  # the newest segment's size, or 0 if the next write must start a new segment
         self.buffer = memoryview(bytearray(4096))  # allocated once, before the heap is fragmented
         self._firsts = sorted(map(int, filter(str.isdigit, files.retry(os.listdir, path))))
         if self._firsts:
@@ -83,13 +83,15 @@ class Log:
             self.last = first - 1
             for record in _scan(data, first, first + 4096):
                 self.last, _, self.crc, _, self._size = record
-            # Damaged bytes at the end may have held records, of 7 bytes or more each. Skip their numbers, so that none
-            # is reused. Segments are never empty, so no data means a failed read: assume a full segment.
+            # Damaged bytes at the end may have held records. Skip one record number per 7 bytes (the smallest record),
+            # so that no number is reused. Empty `data` means that the read failed, because segments are never empty. In
+            # that case, assume a full segment.
             self.last += ((len(data) or 4096) - self._size + 6) // 7
         self._saved = state = bytes(self._load("id"))
         if state[20:] != pack("<I", crc32(state[:20])):
-            # There is no valid saved log id, so create one. Existing records may have been sent under an earlier id, so
-            # also set a random parent id, which makes the node check them for duplicates.
+            # There is no valid saved log id, so create one. Existing records may already have been sent under the lost
+            # id. If there are any, also set `parent` (the log's previous id) to a random value, so that the node checks
+            # those records for duplicates.
             state = os.urandom(16 if self.last else 8) + bytes(12)
         # `dropped` counts the events that were lost before they got a record number, and are not yet reported.
         self.id, self.parent, self.dropped = unpack_from("<8s8sI", state)
@@ -113,7 +115,7 @@ class Log:
         return self.last - before
 
     def save(self) -> None:
-        """Store the id and `dropped` if they have changed."""
+        """Write the log's id and the `dropped` count to flash if they have changed."""
         state = pack("<8s8sI", self.id, self.parent, self.dropped)
         state += pack("<I", crc32(state))
         if state != self._saved:
@@ -144,7 +146,8 @@ class Log:
     def acknowledge(self, mark: int, crc: int) -> None:
         """Process a node's acknowledgement of the records up to number `mark`, and delete the covered segments.
 
-        If `mark` and `crc` match no local record, the log has diverged. It then keeps its records and gets a new id.
+        If `mark` and `crc` match no local record, this log has diverged from the node's copy. The log then keeps its
+        records and takes a new id.
         """
         if not self._agrees(mark, crc):
             self.id, self.parent, self.mark = os.urandom(8), self.id, 0
@@ -159,13 +162,17 @@ class Log:
             self.error = error
 
     def read(self, seq: int) -> "Iterator[Iterator[tuple[int, int, int, int, int]]]":
-        """Load each segment into `buffer` in turn, from the one with record `seq`, and yield its `_scan`."""
+        """Yield an iterator over the records of each segment, starting with the segment that contains record `seq`.
+
+        Each segment is loaded into `buffer`, replacing the previous one.
+        """
         for first, stop in zip(self._firsts, self._firsts[1:] + [self.last + 1]):
             if seq < stop:
                 yield _scan(self._load(first), first, stop)
 
     def _agrees(self, mark: int, crc: int) -> bool:
-        older = True  # accept a `mark` older than every intact record, since that discards nothing
+        # Accept an acknowledgement that is older than every intact record, since it discards nothing.
+        older = True
         for segment in self.read(0):
             for seq, previous, own, _, _ in segment:
                 if seq == mark:
@@ -178,7 +185,8 @@ class Log:
     def _write(self, payloads: list[bytes]) -> None:
         """Write as many payloads as fit into one segment."""
         size, seq, crc = self._size, self.last, self.crc
-        # MicroPython cannot truncate a file, so a new segment is also started after a torn write.
+        # Start a new segment if the current one is full or ends in a torn write. MicroPython cannot truncate a file to
+        # repair it.
         extend = 0 < size <= self.segment_bytes - 6 - len(payloads[0])
         if not extend or os.stat(self._path(self._firsts[-1]))[6] != size:
             extend, size = False, 4
@@ -195,7 +203,8 @@ class Log:
         else:
             if len(self._firsts) >= self.segments:
                 raise OSError(28)  # as if the file system were full
-            self._size = 0  # stop using the old segment: even a failed write may create the new one
+            # Stop appending to the old segment now, because even a failed write may create the new segment.
+            self._size = 0
             files.replace(self._path(self.last + 1), pack("<I", self.crc), *parts)
             self._firsts.append(self.last + 1)
         self._size, self.last, self.crc = size, seq, crc

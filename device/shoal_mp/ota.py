@@ -30,7 +30,8 @@ async def install(device: "Device", state: "slots.State", version: int) -> None:
     slot = slots.other(state["slot"])
     try:
         wanted = (await _manifest(device, state, version))["files"]
-        slots.save(state)  # clear any abandoned trial of this slot that is still recorded on flash
+        # The state on flash may still list an abandoned trial of this slot. Clear it before overwriting the slot.
+        slots.save(state)
         _clear(slot, wanted)
         for name, (size, digest) in wanted.items():
             path = slot + "/" + name
@@ -41,7 +42,8 @@ async def install(device: "Device", state: "slots.State", version: int) -> None:
         if error.args[0] != 28:  # ENOSPC
             raise
         reason = "flash full"
-    except (ValueError, KeyError, TypeError, AttributeError) as error:  # also a manifest of the wrong shape
+    # These errors also cover a malformed manifest.
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
         reason = str(error)
     else:
         slots.save(state, trial=version, starts=0, failures=0, update_first=False)

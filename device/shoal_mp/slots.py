@@ -56,7 +56,8 @@ def start(*, hung: bool) -> "State":
             )
         elif state.get("update_first"):  # the flag applies to this start only
             save(state.copy(), update_first=False)
-        # A brown-out or a wake-up does not count as a failure. Limit the starts too, so that every trial ends.
+        # A brown-out or a wake-up from deep sleep does not count as a failure of the trial. The number of boots is
+        # therefore limited too, so that every trial ends.
         version = state["trial"]
         if version and state["starts"] >= 30:
             reject(state, version, "unconfirmed")
@@ -101,5 +102,5 @@ def report(state: "State", device: "Device") -> None:
         if device.emit(outcome[0], outcome[1], urgent=True):
             try:
                 save(state)
-            except OSError as error:  # the next start repeats the event
+            except OSError as error:  # the event is then emitted again at the next boot
                 device.log.error = error

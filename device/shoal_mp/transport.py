@@ -31,7 +31,7 @@ class Connection:
     """A keep-alive connection that opens at the first request. After any error it must be closed."""
 
     def __init__(self, ca: str | None) -> None:
-        self.url = ""  # may change while the connection is closed
+        self.url = ""  # the node's URL; change it only while the connection is closed
         self.ca = ca
         self.writer: Any = None
         self.retry_s = 0  # how long to wait, if the node has refused a request
@@ -60,7 +60,7 @@ class Connection:
         return data
 
     async def open(self, scheme: str, address: str) -> None:
-        """Open the connection. HTTPS is required if a CA certificate is configured, and plain HTTP otherwise."""
+        """Open the connection. The scheme must be HTTPS if a CA certificate is configured, and HTTP if none is."""
         if scheme != ("https:" if self.ca else "http:"):
             raise ValueError("use https with ca, http without")
         context = None
@@ -74,7 +74,8 @@ class Connection:
         self.reader, self.writer = await asyncio.open_connection(
             host, int(port or (443 if context else 80)), ssl=context
         )
-        # MicroPython does not set TCP_NODELAY by default. Its unix port lacks the constant, whose value there is 1.
+        # MicroPython does not set TCP_NODELAY by default. Its Unix build lacks the constant, so fall back to the value
+        # 1.
         if hasattr(self.writer, "s") and not context:
             self.writer.s.setsockopt(6, getattr(socket, "TCP_NODELAY", 1), 1)
 

@@ -41,8 +41,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     - `events`: the events that were appended, read, pulled or acked. Appended events have positions only if the append
       was acknowledged.
-    - `version`: the stream version in the response to an append or read, including a conflict response, or None.
-    - `position`: the position of an append's last event, or the last position in the store as `read_all` reported it.
+    - `version`: the stream version that an append, a read or a version conflict reported, or None.
+    - `position`: for an append, the position of its last event. For `read_all`, the store's last position.
     - `after`: for `read`, the first version requested. For `read_all`, the position after which reading began.
     """
 
@@ -122,7 +122,7 @@ class History:
 
     @cached_property
     def by_id(self) -> dict[str, Placed]:
-        """The final events by id. If an id occurs twice, the first event is used."""
+        """Map each event id to the event in the store's final contents. If an id occurs twice, the first is used."""
         found: dict[str, Placed] = {}
         for event in self.final:
             found.setdefault(event.event_id, event)
@@ -130,12 +130,12 @@ class History:
 
     @cached_property
     def by_position(self) -> dict[int, Placed]:
-        """The final events by position."""
+        """Map each position to the event that the store held there at the end of the test."""
         return {event.position: event for event in self.final}
 
     @cached_property
     def streams(self) -> dict[str, dict[int, Placed]]:
-        """The final events by stream and version."""
+        """The events that the store held at the end of the test, keyed by stream id and then by version."""
         found: defaultdict[str, dict[int, Placed]] = defaultdict(dict)
         for event in self.final:
             found[event.stream_id][event.version] = event

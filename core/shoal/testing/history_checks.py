@@ -55,7 +55,7 @@ def check_kept(history: History) -> list[str]:
 
 
 def check_unique(history: History) -> list[str]:
-    """Check that no event is duplicated, invented or stored despite a refusal, and that no append is partial."""
+    """Check that each stored event was sent, was not refused, and is stored once, and that appends are atomic."""
     counts = Counter(event.event_id for event in history.final)
     found = [
         f"event {event_id} is there {count} times, sent by {_senders(history, event_id)}"
@@ -93,7 +93,7 @@ def check_order(history: History) -> list[str]:
             found.append(f"positions of stream {stream_id} do not grow with its versions")
         twice = sum(event.stream_id == stream_id for event in history.final) - len(events)
         if twice and len(history.by_id) == len(history.final):
-            found.append(f"stream {stream_id} has {twice} events with the version of another")
+            found.append(f"stream {stream_id} has {twice} events with the version of another event")
     found += _gaps(history)
     previous = 0
     for event in history.final:
@@ -104,14 +104,14 @@ def check_order(history: History) -> list[str]:
         previous = event.position
     found += [
         f"{earlier.operation} was complete before {later.operation} began, but has position "
-        f"{earlier.low // 2}, not one before {later.high // 2:.0f}"
+        f"{earlier.low // 2}, which is not before {later.high // 2:.0f}"
         for earlier, later in _contradictions(_events(history))
     ]
     return found
 
 
 def check_expected(history: History) -> list[str]:
-    """Check that an append with an expected version directly follows that version."""
+    """Check that an append that expected version N stored its first event at version N + 1."""
     found = []
     for operation in history.appends:
         if operation.expected_version == ANY_VERSION or operation.outcome == "not-applied":
@@ -177,7 +177,7 @@ def check_deliveries(history: History) -> list[str]:
     """Check that every event delivered to a subscriber exists in the store.
 
     If the test ended by draining the subscription, also check that no event was missed, and that the drain repeated no
-    acknowledged event. Earlier duplicates are allowed, because a deposed leader may still deliver.
+    acknowledged event. Duplicates before the drain are allowed, because a deposed leader may still deliver events.
     """
     pulls = [each for each in history.operations if each.kind == "pull" and each.applied]
     delivered: set[str] = set()
@@ -256,7 +256,7 @@ def _observations(history: History) -> Iterator[_Point]:
             low = 1 if last is None else last.position * 2 + 1
             high = math.inf if following is None else following.position * 2 - 1
             if last is None and operation.version != NO_STREAM:
-                high = 0  # the reported version is not in the store
+                high = 0  # the store never had the reported version, so no linearization point is valid
             reported = f"version {operation.version} of {operation.stream_id}"
             yield _Point(operation, low, high, operation.invoked_us, done_us, reported)
 
@@ -267,7 +267,8 @@ def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]
     Each operation is assigned the earliest linearization point that real time allows. If every assigned point is within
     its operation's range, a valid order exists. This takes O(n log n).
     """
-    # A heap of (completion time, number, assigned linearization point, operation that forced that point).
+    # A heap of the operations in progress, ordered by completion time. Each entry is (completion time, sequence number,
+    # assigned linearization point, the operation that forced that point).
     running: list[tuple[float, int, int, _Point]] = []
     reached, by = 0, None
     for number, point in enumerate(sorted(points, key=lambda point: point.invoked_us)):

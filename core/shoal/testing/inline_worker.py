@@ -1,4 +1,4 @@
-"""A worker that lets a whole node run in one thread, so that the same inputs always write the same log."""
+"""A worker that lets a whole node run in one thread, so that the node's disk writes are deterministic."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from shoal.storage.disk.workers import Done, Job
 
 
 class InlineWorker:
-    """Runs each job when it is submitted. Its callback runs in a later loop iteration, as with threads."""
+    """Runs each job when it is submitted. As with threads, the job's callback runs in a later loop iteration."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop

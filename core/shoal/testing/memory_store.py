@@ -384,7 +384,7 @@ class MemoryRetention(Retention):
         await self._memory.run(RemoveRetention(self._memory.name, name))
 
     def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
-        """Compute what the policy would remove. Its age limit needs a synchronised clock, and is ignored here."""
+        """Compute what the policy would remove. The age limit is ignored, since it needs a synchronised clock."""
         matches, streams, events, size = compile_wildcard(policy.pattern), 0, 0, 0
         for name, head in self._memory.heads.items():
             sizes = [

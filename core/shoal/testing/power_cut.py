@@ -74,7 +74,7 @@ class RecordingFiles:
             self._recorder.sync(self._open[fd])
 
     def sync_dir(self, path: Path) -> None:
-        """Record that the names in `path` are durable."""
+        """Record that the entries of the directory `path` are durable."""
         with self._recorder.lock:
             self._recorder.sync_dir(path)
 

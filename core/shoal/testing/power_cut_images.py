@@ -67,7 +67,10 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
 
 
 def build_image(log: WriteLog, target: Path, cut: int, seed: int) -> Image:
-    """Build the image for a power cut after `cut` log entries. `seed` is the value of `Image.seed`."""
+    """Build the directory that a power cut after `cut` log entries might leave.
+
+    `seed` decides which unsynced changes survive. Pass an image's `Image.seed` to reproduce that image.
+    """
     state = DiskState()
     for entry in log.entries[:cut]:
         state.advance(entry)

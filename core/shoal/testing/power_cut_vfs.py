@@ -48,7 +48,10 @@ class RecordingVFS(apsw.VFS):
                 self._recorder.sync_dir(path.parent)
 
     def xSleep(self, microseconds: int) -> int:  # noqa: N802
-        """Return without sleeping. SQLite sleeps to wait for a lock, which no other thread is there to release."""
+        """Return without sleeping.
+
+        SQLite sleeps while it waits for a lock, but here no other thread could release one.
+        """
         return microseconds
 
 
@@ -60,7 +63,7 @@ class RecordingFile(apsw.VFSFile):
         super().__init__("", name, flags)
 
     def bind(self, node: int, directory: Path | None) -> None:
-        """Set the file's node id in the write log. The file's first sync also syncs `directory`, if given."""
+        """Set the file's inode number in the write log. The file's first sync also syncs `directory`, if given."""
         self._node = node
         self._directory = directory
 

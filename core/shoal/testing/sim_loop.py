@@ -17,7 +17,7 @@ from typing import Any, Final
 from unittest import mock
 
 TURNS_MAX: Final = 200_000
-"""If more callbacks than this run while time stands still, the simulation assumes an infinite loop."""
+"""The maximum number of callbacks at one simulated instant. Beyond it, the simulation assumes an infinite loop."""
 LATE_S: Final = 0.0005
 """The most by which a timer fires late. Like a real timer, a simulated one never fires early."""
 START_S: Final = 1_000.0
@@ -86,7 +86,7 @@ class SimLoop(asyncio.BaseEventLoop):
         process.stopped = True
 
     def resume(self, process: SimProcess) -> None:
-        """Resume a process like SIGCONT. The callbacks held back now run."""
+        """Resume a process, as SIGCONT does, and schedule the callbacks that became due during the pause."""
         process.stopped = False
         self._next.extend(process.held)
         process.held.clear()

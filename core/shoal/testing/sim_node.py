@@ -74,7 +74,7 @@ class _NodeDependencies(Dependencies):
 
 
 class _Kept(Node):
-    """A node that registers itself in its dependencies, so that it can be closed even while still opening."""
+    """A node that stores itself in `dependencies.node`, so that the simulation can close it during startup."""
 
     def __init__(self, config: Config, dependencies: Dependencies) -> None:
         super().__init__(config, dependencies)
@@ -89,7 +89,8 @@ class _Kept(Node):
 class SimNode:
     """One simulated node across all its restarts. The `node` attribute is set while the node is open.
 
-    Each restart uses a new directory, which also contains the stores that have their own `data_dir`.
+    Each restart uses a new directory. Even a store that is configured with its own `data_dir` is placed in that
+    directory.
     """
 
     def __init__(
@@ -196,18 +197,18 @@ class SimNode:
     # -- network callbacks ----- --------------------------------------------------------------------
 
     def connected(self, _peer: str) -> None:
-        """Give the driver a round-trip time for the new link."""
+        """Tell the Raft driver the simulated round-trip time of the new link."""
         if self.node is not None:
             self.node.driver.response_time.trip_ms = 2_000 * self._network.rest_s()
 
     def broken(self, peer: str) -> None:
-        """Report a broken link to the node, if `notices_breaks` is set."""
+        """Tell this node that its link to `peer` broke, if `notices_breaks` is set."""
         if self.node is not None and self.notices_breaks:
             self.node.driver.unreachable(peer)
             self.node.sequencer.connection_broke()
 
     def gone(self, peer: str) -> None:
-        """Report to the driver that the peer's process has exited."""
+        """Tell the Raft driver that the peer's process has exited."""
         if self.node is not None:
             self.node.driver.lost(peer)
 
@@ -257,7 +258,10 @@ class SimNode:
         shutil.rmtree(old)
 
     def _left(self, entries: list[Any]) -> list[Any]:
-        """Return the write log `entries`, with each interrupted job's writes cut off at a random point."""
+        """Return the write log `entries` that remain after a power cut.
+
+        A worker job that was still running loses its writes from a random point onwards.
+        """
         left: list[Any] = list(entries)
         for name in CUT_WITHIN:
             worker = self._workers.get(name)
@@ -273,7 +277,7 @@ class SimNode:
             await self.node.close()
 
     def closed(self) -> None:
-        """End the process after `stop`, and copy its files to the directory of the next run."""
+        """End the process after `stop`, and copy its files to the directory that the restarted node will use."""
         if self.process is not None:
             self._loop.kill(self.process)
         old = self._directory()
@@ -291,7 +295,7 @@ class SimNode:
         if self._disk is not None:
             self._disk.files.close_all()
             self._disk.close()
-        # Keep a reference, so that the dead process's finalizers do not run in the middle of a later process.
+        # Keep the dead process's objects alive. Otherwise their finalizers could run at any point of the simulation.
         self._dead_processes.append((self.process, self._dependencies, self._workers))
         self.process = self.node = self._disk = self._dependencies = None
         self.opening = False

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 SECTOR: Final = 512
 ROOT: Final = 0
-"""The node id of the recorded directory itself, which always exists."""
+"""The inode number of the recorded directory itself, which always exists."""
 
 
 class Link(NamedTuple):
@@ -27,14 +27,14 @@ class Link(NamedTuple):
 
 
 class Unlink(NamedTuple):
-    """The removal of a name."""
+    """The removal of the entry `name` from the directory `parent`."""
 
     parent: int
     name: str
 
 
 class Rename(NamedTuple):
-    """An atomic rename, which may replace another name."""
+    """An atomic rename, which replaces the target if it exists."""
 
     parent: int
     name: str
@@ -44,7 +44,7 @@ class Rename(NamedTuple):
 
 
 class Write(NamedTuple):
-    """A write of whole sectors at `offset`, as the page cache held them. `size` is the resulting file size."""
+    """A write at `offset`. `data` is the new content of whole sectors, and `size` is the resulting file size."""
 
     node: int
     offset: int
@@ -60,13 +60,13 @@ class Resize(NamedTuple):
 
 
 class Sync(NamedTuple):
-    """A sync, which makes a node's bytes and size durable."""
+    """A file sync, which makes the file's contents and size durable."""
 
     node: int
 
 
 class SyncDir(NamedTuple):
-    """A directory sync, which makes its names durable."""
+    """A directory sync, which makes the directory's entries durable."""
 
     node: int
 
@@ -88,7 +88,10 @@ class WriteLog:
     start: int = 0
 
     def cuts(self) -> list[int]:
-        """Return the entry counts after which power can be cut. No cut falls just before a `Mark`."""
+        """Return the points at which power can be cut, each as the number of log entries before the cut.
+
+        A `Mark` changes nothing on disk, so the point just before it is omitted in favour of the point after it.
+        """
         end = len(self.entries)
         return [k for k in range(self.start, end) if not isinstance(self.entries[k], Mark)] + [end]
 
@@ -103,7 +106,7 @@ class _Node:
 class Recorder:
     """Appends to a `WriteLog`, and models the page cache: the current contents and names of all files.
 
-    Callers hold `lock` while they perform the real operation and record it, so that the log has the true order even
+    A caller must hold `lock` while it performs the real operation and records it. The log then has the true order, even
     with several threads.
     """
 
@@ -115,7 +118,7 @@ class Recorder:
         self._nodes: list[_Node] = [self._root]
 
     def adopt(self) -> None:
-        """Record the directory's existing contents as durable. Cut points begin after these entries."""
+        """Record the directory's existing contents as durable, so that every simulated power cut preserves them."""
         for path in sorted(self.root.rglob("*")):
             if path.is_dir():
                 self.link(path, directory=True)
@@ -136,7 +139,7 @@ class Recorder:
         return len(self._bytes(node))
 
     def link(self, path: Path, *, directory: bool = False) -> int:
-        """Record the creation of a file or directory, and return its node id."""
+        """Record the creation of a file or directory, and return its inode number."""
         parent = self._find(path.parent)
         node = _Node(len(self._nodes), None if directory else bytearray())
         self._nodes.append(node)
@@ -181,11 +184,11 @@ class Recorder:
         self.log.entries.append(Resize(node, size))
 
     def sync(self, node: int) -> None:
-        """Record that the node's bytes and size are durable."""
+        """Record that the contents and size of the file `node` are durable."""
         self.log.entries.append(Sync(node))
 
     def sync_dir(self, path: Path) -> None:
-        """Record that the directory's names are durable."""
+        """Record that the directory's entries are durable."""
         self.log.entries.append(SyncDir(self._find(path).id))
 
     def mark(self, value: object) -> None:

@@ -32,7 +32,8 @@ def main() -> None:
             "shoal_device.init formats and restarts the machine, so it only runs as a board's init process"
         )
     signals: set[int] = set()
-    for number in (signal.SIGTERM, signal.SIGUSR2):  # what the commands `reboot` and `poweroff` send
+    # The commands `reboot` and `poweroff` send these signals.
+    for number in (signal.SIGTERM, signal.SIGUSR2):
         signal.signal(number, lambda received, _frame: signals.add(received))
     boot = Boot(_PATHS, _log)
     _log(f"version {boot.release.version} for {boot.release.board} in slot {boot.slot}")
@@ -47,7 +48,7 @@ def main() -> None:
             _log(f"{boot.notes.notes[-1].reason} The watchdog will reset the board.")
             watchdog.extend(0)
             time.sleep(4 * TIMEOUT_S)
-            _log("no watchdog has reset the board, so it restarts by itself")
+            _log("no watchdog has reset the board, so the board restarts by itself")
             linux.restart("")
     _log("shutting down")
     supervision.stop()

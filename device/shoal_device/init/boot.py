@@ -31,7 +31,11 @@ _PROVISION: Final = "Put the card into your computer and run `shoal provision`."
 
 
 class Boot:
-    """One boot of a board. `prepare` sets `settings`, loads `notes`, and sets `client` if the store can start."""
+    """One boot of a board.
+
+    `prepare` loads the board's `settings` and its crash `notes`. If the store can start, `prepare` also sets `client`
+    to the environment variables for connecting to the store.
+    """
 
     def __init__(self, paths: BoardPaths, log: Callable[[str], None]) -> None:
         self.paths = paths
@@ -98,7 +102,7 @@ class Boot:
                 self._selector.confirm(self.slot)
 
     def _hardware_name(self) -> str:
-        """Return a default name for an unprovisioned board, from the end of its serial number or MAC address."""
+        """Return a default name for an unprovisioned board, based on its serial number or MAC address."""
         root = self.paths.root
         files = [*root.glob("proc/device-tree/serial-number"), *sorted(root.glob("sys/class/net/e*/address"))]
         number = "".join(filter(str.isalnum, files[0].read_text("ascii", "ignore"))) if files else ""

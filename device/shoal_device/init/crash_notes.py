@@ -52,7 +52,7 @@ class CrashNotes:
         self._save(_File((*self.notes, note)[-KEPT_NOTES:], self._file.recent + 1))
 
     def start_counting_again(self) -> None:
-        """Clear the count of resets after the store has worked for an hour. Raises OSError."""
+        """Clear the count of board resets. Call this once the store has worked for an hour. Raises OSError."""
         if self._file.recent:
             self._save(_File(self.notes))
 

@@ -14,7 +14,8 @@ from shoal.firmware.status import DataState
 FULL_BELOW: Final = 48 * MIB
 """The partition counts as full when it has less free space than this.
 
-On a full card the store frees its 32 MiB reserve. The threshold is higher, so that the card still counts as full then.
+The store sets aside 32 MiB of disk space, and releases that space when the card fills up. This threshold is above 32
+MiB, so that the card still counts as full after the release.
 """
 
 _TABLE: Final = 446
@@ -43,7 +44,8 @@ def format_once(card: Card, card_size: int, layout: Layout, kernel: Kernel) -> b
     if card.read(permission.offset, len(FIRST_BOOT)) != FIRST_BOOT:
         return False
     kernel.resize_partition(layout.data, grow(card, card_size, layout.data))
-    # Create few inodes and initialise them now. Otherwise the kernel keeps writing to a large card for a long time.
+    # Limit the number of inodes, and initialise their tables now. With lazy initialisation, the kernel would keep
+    # writing to a large card for a long time.
     options = "-q -F -t ext4 -b 4096 -m 1 -N 131072 -J size=16 -E nodiscard,lazy_itable_init=0"
     if kernel.run("/sbin/mke2fs", *options.split(), layout.data.device) != 0:
         raise OSError("mke2fs failed")

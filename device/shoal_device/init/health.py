@@ -22,8 +22,8 @@ Action = Literal["none", "restart-store", "reset-board"]
 _CONFIGURATION_REFUSED: Final = "exit code 2"
 _CARD_PROBLEMS: Final = {
     "full": "The card is full, so appends may be refused. Remove old events with `shoal scavenge`.",
-    "read-only": "The card cannot be written: it is worn out or damaged. Copy its data partition and replace it.",
-    "missing": "The data partition cannot be mounted. Nothing was erased: check it with e2fsck on another computer.",
+    "read-only": "The card cannot be written: it is worn out or damaged. Copy its data partition and replace the card.",
+    "missing": "The data partition cannot be mounted. Nothing was erased. Run e2fsck on it from another computer.",
 }
 
 
@@ -53,7 +53,8 @@ class Heartbeat:
     def ended(self, now_s: float) -> None:
         """Record that the store has exited.
 
-        Only a store that had become ready gets a new deadline, so one that keeps crashing at startup becomes overdue.
+        The deadline for the next heartbeat is extended only if the store had become ready. A store that keeps crashing
+        at startup therefore misses the deadline.
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
@@ -65,7 +66,7 @@ class Heartbeat:
 
 
 class StoreHealth:
-    """Decides whether to restart an unhealthy store or reset the board. It resets only if that could help."""
+    """Decides whether to restart an unhealthy store or, if a reset could help, to reset the whole board."""
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class StoreHealth:
         self._notes = notes
         self._problems = problems
         self.repair = False
-        """Whether the board needs repair by an operator, and is therefore no longer reset."""
+        """Whether the board needs repair by an operator. Init stops resetting such a board."""
 
     def check(self, store: ServiceStatus | None, data: DataState, uptime_s: float, time_s: float) -> Action:
         """Report current problems and return the action to take. `store` is None if the store cannot be started."""
@@ -142,7 +143,7 @@ class FailedTrial(NamedTuple):
 
 
 def failed_trial(services: Mapping[str, ServiceStatus], uptime_s: float) -> FailedTrial | None:
-    """Return why the firmware on trial has failed, or None. It is a backstop in case the agent is broken."""
+    """Return why the firmware on trial has failed, or None. This check is a backstop in case the agent is broken."""
     for name in ("store", "agent"):
         service = services.get(name)
         if service is None:

@@ -16,7 +16,7 @@ _GET_ADDRESS: Final = 0x8915
 
 
 def write_network_files(paths: BoardPaths, settings: Provisioning) -> None:
-    """Write the configuration that the services below read. Raises OSError."""
+    """Write the configuration files of the network services. Raises OSError."""
     servers = [f"server {name} iburst" for name in settings.ntp_servers] or [
         "pool 2.debian.pool.ntp.org iburst"
     ]

@@ -27,7 +27,7 @@ class Problems:
 
     @contextmanager
     def trying(self, action: str, advice: str = "") -> Iterator[None]:
-        """Report any error in the block as a problem, and continue, so that the board still boots and can show it."""
+        """Catch any error in the `with` block and report it as a problem, so that the board still finishes booting."""
         try:
             yield
         except Exception as error:  # noqa: BLE001 - reported; if init exited, the board would boot in a loop

@@ -25,7 +25,7 @@ LONGEST_DELAY_S: Final = 30.0
 
 @dataclass(frozen=True)
 class Service:
-    """Describes how to start a process. The higher `oom_score` is, the sooner the OOM killer picks it."""
+    """Describes how to start a process. The OOM killer prefers processes with a higher `oom_score`."""
 
     command: tuple[str, ...]
     env: Mapping[str, str] = field(default_factory=dict)
@@ -40,7 +40,7 @@ class _Supervised:
     process: subprocess.Popen[bytes] | None = None
     starts: int = 0
     start_s: float = 0.0
-    """When the process last started or, if it is not running, when it is due to start."""
+    """The time at which the running process started, or at which the stopped process is due to start."""
     failures: int = 0
     kill_s: float | None = None
     last_exit: str | None = None
@@ -49,7 +49,7 @@ class _Supervised:
 class Processes:
     """The supervised processes. `clean_up` is called whenever the process of a service has exited.
 
-    Each process's output pipe is registered with `selector`. The key's `data` is a callback that reads the pipe.
+    Each process's output pipe is registered with `selector`, with a callback that reads the pipe as `SelectorKey.data`.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Applies the records that `shoal provision` wrote. All functions raise OSError, ValueError or ConfigError."""
+"""Applies the settings that `shoal provision` wrote. Any function may raise OSError, ValueError or ConfigError."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ def save_provisioning(paths: BoardPaths, provisioning: Provisioning) -> None:
 
 
 def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
-    """Move keys and tokens from the `credentials` block to the data partition. Safe to repeat after a power cut."""
+    """Move keys and tokens from the card's raw `credentials` area to the data partition.
+
+    The call is safe to repeat after a power cut.
+    """
     credentials = read_record(card, layout.blocks["credentials"], Credentials)
     if credentials is None:
         return

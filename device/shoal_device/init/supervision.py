@@ -40,7 +40,7 @@ class Supervision:
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
-        # Assume that the firmware is on trial. `_check_trial` finds out only when something fails.
+        # Assume that the firmware is on trial. `_check_trial` looks up the real state only after a failure.
         self._on_trial = True
         self._status: SystemStatus | None = None
         self._addresses: list[str] = []
@@ -67,7 +67,10 @@ class Supervision:
         return action != "reset-board"
 
     def stop(self) -> None:
-        """Stop the store's clients, then the store, and finally the network, which a leadership transfer needs."""
+        """Stop the store's clients, then the store, and finally the network.
+
+        The network stops last because the store needs it to transfer the leadership.
+        """
         wanted = self._wanted()
         for group in ({"app", "agent"}, {"store"}, set(wanted)):
             wanted = {name: service for name, service in wanted.items() if name not in group}
@@ -81,7 +84,7 @@ class Supervision:
         return network_services(self._boot.paths, self._boot.settings) | self._programs.services()
 
     def _clean_up(self, service: Service) -> None:
-        """Kill the detached processes of the user's program, so that two copies never control the same hardware."""
+        """Kill any processes that the user's program left behind, so that two copies never drive the same hardware."""
         if service.user == APP_USER:
             with self._boot.problems.trying("end the processes of the program"):
                 subprocess.run(

@@ -13,7 +13,10 @@ from shoal_device.slots.u_boot import UBootSelector
 
 
 class SlotSelector(Protocol):
-    """Selects the slot to boot. Calls block until the change is durable, are idempotent, and raise OSError."""
+    """Selects the firmware slot to boot.
+
+    Each method is idempotent, returns only once its change is durable, and may raise OSError.
+    """
 
     def preferred(self) -> Slot:
         """The slot that an ordinary reset boots."""

@@ -8,7 +8,11 @@ from shoal.firmware.layout import SLOTS, Block, Layout, Slot
 
 
 class UBootSelector:
-    """A `SlotSelector` for U-Boot. It accesses the two environment copies in the same order as the boot script."""
+    """A `SlotSelector` for U-Boot.
+
+    The card holds two copies of U-Boot's environment variables. This class accesses them in the same order as the boot
+    script.
+    """
 
     def __init__(self, card: Card, layout: Layout) -> None:
         self._card = card

@@ -1,4 +1,4 @@
-"""The interface to the program that verifies bundles and writes slots."""
+"""The interface to the program that verifies firmware bundles and writes them to a slot on the card."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class SignedBundle(NamedTuple):
 
 
 class UpdateEngine(Protocol):
-    """Verifies and writes firmware bundles. Calls block, and raise OSError if the engine itself fails."""
+    """Verifies and writes firmware bundles. Its methods are blocking, and raise OSError if the engine itself fails."""
 
     def check(self) -> None:
         """Raise OSError if the engine is unable to install bundles."""

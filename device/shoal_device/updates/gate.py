@@ -16,7 +16,7 @@ from shoal_device.updates.record import Contacts, Objection
 
 
 class Gate:
-    """Runs the health checks. `send` sends a request to the board's own store, and raises ShoalError."""
+    """Runs the health checks for new firmware. `send` sends a request to the local store, and may raise ShoalError."""
 
     def __init__(self, send: Callable[[Outgoing], Awaitable[Any]]) -> None:
         self._send = send
@@ -29,7 +29,10 @@ class Gate:
             return Contacts(network=_has_network(system))
 
     async def examine(self, system: SystemStatus, before: Contacts) -> Objection | None:
-        """Return a reason not to keep the running firmware, or None. Firmware faults are checked first."""
+        """Return a reason not to keep the running firmware, or None.
+
+        Faults of the firmware itself are checked before external causes, such as a missing network.
+        """
         if not system.store_ready:
             return Objection(
                 " ".join(("The store is not ready.", *system.problems)), own_fault=system.data == "ok"
@@ -49,7 +52,8 @@ class Gate:
 
     async def _examine_writing(self, system: SystemStatus, *, alone: bool) -> Objection | None:
         try:
-            with suppress(StreamTombstoned):  # even this refusal shows that the store works
+            # A refusal because the stream was deleted still shows that the store works.
+            with suppress(StreamTombstoned):
                 await self._append_and_read(system)
         except ShoalError as error:
             outside = isinstance(error, DiskFull) or (isinstance(error, Unavailable) and not alone)

@@ -1,4 +1,4 @@
-"""Creates a board's updater when it is first needed, and keeps the uploaded bundles."""
+"""Creates a board's updater when it is first needed, and stores uploaded firmware bundles."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ BUNDLE_BYTES: Final = 352 * MIB
 
 
 class UpdateService:
-    """Provides the updater and uploaded bundles. It reads the card lazily, so a bad card cannot stop the agent."""
+    """Provides the updater and the uploaded bundles. The card is read lazily, so a bad card cannot stop the agent."""
 
     def __init__(self, paths: BoardPaths, make_engine: Callable[[Layout], UpdateEngine]) -> None:
         self._paths = paths
@@ -60,7 +60,10 @@ class UpdateService:
             return None
 
     async def expand_delta(self, sha256: str, running: Slot) -> None:
-        """Replace an uploaded delta by the bundle that it describes. Raises ShoalError, OSError."""
+        """Rebuild a full bundle from an uploaded delta against the running firmware. Raises ShoalError, OSError.
+
+        The bundle replaces the delta.
+        """
         async with self._expanding:
             await asyncio.to_thread(self._expand, sha256, running)
 
@@ -73,7 +76,7 @@ class UpdateService:
         try:
             target, size = delta_target(delta)
             if size > BUNDLE_BYTES:
-                raise ValueError("its bundle is larger than a slot")
+                raise ValueError("the resulting bundle is larger than a firmware slot")
             require_space(work, size)
             apply_delta(delta, boot, root, work / "bundle")
             self.bundles.adopt(target, work / "bundle")

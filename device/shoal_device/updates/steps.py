@@ -18,12 +18,15 @@ KEPT_FAILURES: Final = 10
 KEPT_BANS: Final = 100
 UNEXPLAINED_TRIES: Final = 3
 _UNEXPLAINED: Final = (
-    "The board restarted before the version was confirmed: the power failed, or it does not boot."
+    "The board restarted before the version was confirmed: the power failed, or the version does not boot."
 )
 
 
 class UpdateSteps:
-    """The update steps of one boot. They block and raise OSError. `save` must store the update record durably."""
+    """The steps of a firmware update that run during one boot.
+
+    The methods do blocking I/O and may raise OSError. `save` must store the update record durably.
+    """
 
     def __init__(
         self,
@@ -73,14 +76,14 @@ class UpdateSteps:
             )
 
     def begin(self, firmware: Firmware) -> Pending:
-        """Disable the other slot, so that `write` can fill it."""
+        """Mark the inactive firmware slot as unbootable, so that `write` can safely overwrite it."""
         pending = Pending(self._other, firmware, "writing")
         self._selector.disable(self._other)
         self._store(replace(self.record, working={self._system.slot: self._running()}, pending=pending))
         return pending
 
     def write(self, pending: Pending, fill: Callable[[Slot], None]) -> bool:
-        """Call `fill` to write the slot, and return whether it succeeded. A failure is added to the record."""
+        """Call `fill` to write the slot, and return whether it succeeded. A failure is saved in the update record."""
         try:
             fill(pending.slot)
         except OSError as error:
@@ -99,7 +102,7 @@ class UpdateSteps:
         self._store(replace(self.record, pending=Pending(self._other, previous, "written")))
 
     def prepare_restart(self, contacts: Contacts) -> str:
-        """Schedule a trial boot of the pending version, if there is one. Returns the argument for the restart."""
+        """Schedule a trial boot of the newly installed version, if any. Returns the argument for the reboot call."""
         pending, system = self.record.pending, self._system
         if pending is None or self._phase() != "installed":
             return ""
@@ -125,7 +128,7 @@ class UpdateSteps:
             self._store(replace(self.record, pending=replace(self.record.pending, objection=objection)))
 
     def discard(self, reason: str) -> None:
-        """Record the pending version as failed, without booting it."""
+        """Record the newly installed version as failed, without booting it."""
         if self.record.pending is not None:
             self._fail(self.record.pending, Objection(reason, own_fault=False))
 

@@ -27,13 +27,16 @@ from shoal_device.updates.steps import UpdateSteps
 STEADY_S: Final = 10
 """New firmware is made permanent once it has passed the health checks for this long without a restart of the store."""
 GIVE_UP_S: Final = TRIAL_S - 60
-"""The uptime at which the agent rolls back failing firmware. It acts before init, which knows less about the cause."""
+"""The uptime at which the agent rolls back failing firmware.
+
+Init would roll back a minute later, but the agent can report the cause more precisely.
+"""
 
 
 def open_steps(
     paths: BoardPaths, system: SystemStatus, selector: SlotSelector, report: Callable[[str], None]
 ) -> UpdateSteps:
-    """Load the update record, and return the `UpdateSteps` for this boot. Blocks. Raises OSError."""
+    """Load the update record, and return the `UpdateSteps` for this boot. Does blocking I/O. Raises OSError."""
     record = UpdateRecord()
     try:
         with suppress(FileNotFoundError):
@@ -48,7 +51,10 @@ def open_steps(
 
 
 class Updater:
-    """Runs firmware updates. Call `advance` regularly to do the slow work. Methods raise ShoalError and OSError."""
+    """Runs firmware updates. Call `advance` regularly to do the slow work.
+
+    Any method may raise ShoalError or OSError.
+    """
 
     def __init__(self, paths: BoardPaths, steps: UpdateSteps, engine: UpdateEngine, gate: Gate) -> None:
         self._paths = paths
@@ -102,7 +108,7 @@ class Updater:
             if reason := await self._why_unreadable(self.status().previous):
                 raise InvalidRequest(reason)
             if self._steps.on_trial:
-                await self._fall_back(Objection("It was rolled back on request.", own_fault=False))
+                await self._fall_back(Objection("The update was rolled back on request.", own_fault=False))
             else:
                 await asyncio.to_thread(self._steps.choose_previous)
                 await self._restart(system)
@@ -150,7 +156,7 @@ class Updater:
             await self._confirm()
             return
         if system.store_ready and await self._why_unreadable(self.status().previous):
-            await self._confirm()  # no way back: the previous version cannot read the data
+            await self._confirm()  # a rollback is impossible: the previous version cannot read the data
             return
         self._waiting_for = (
             objection.reason if objection else f"The store has to keep working for {STEADY_S} s."
@@ -160,7 +166,7 @@ class Updater:
             await self._fall_back(msgspec.structs.replace(objection, log=log))
 
     async def _examine_engine(self) -> Objection | None:
-        """Return an objection if this version cannot install updates, since it could then never be replaced."""
+        """Object to the running firmware if it cannot install updates, since it could then never be replaced."""
         if not self._engine_works:
             try:
                 await asyncio.to_thread(self._engine.check)
@@ -179,7 +185,7 @@ class Updater:
     async def _fall_back(self, objection: Objection) -> None:
         try:
             await asyncio.to_thread(self._steps.give_up, objection)
-        finally:  # restart even if `give_up` fails, since the new version may be the cause
+        finally:  # roll back even if `give_up` fails, since the new firmware may have caused that failure too
             await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:

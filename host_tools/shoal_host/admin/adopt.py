@@ -37,7 +37,7 @@ TAKEN_SHOWN: Final = 10
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """The totals that were copied to the cluster, and the directory's new path."""
+    """The totals that were copied to the cluster, and the path to which the node's data directory was moved."""
 
     stores: int
     streams: int
@@ -82,7 +82,10 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 
 
 async def _require_no_member(node: Node, target: Target) -> None:
-    """Raise InvalidRequest if the data belongs to a stopped member of this cluster, which just needs a restart."""
+    """Raise InvalidRequest if the data belongs to a stopped member of this cluster.
+
+    Such a member only needs a restart.
+    """
     info = node.info()
     async with open_cluster(target) as client:
         view = best_view(views(await client.ask_all()))
@@ -126,7 +129,10 @@ class _StoreCopy:
         self._takes_times = True
 
     async def conflicts(self) -> list[str]:
-        """The streams, as STORE/STREAM, that have different events in the cluster. Raises InvalidRequest."""
+        """Return the streams, as STORE/STREAM, whose local events conflict with the cluster's.
+
+        Raises InvalidRequest.
+        """
         taken = []
         async for stream in _streams(self._local):
             first = await self._local.streams.read(stream, 0, 1, consistency="local")
@@ -175,7 +181,7 @@ class _StoreCopy:
         return streams, events, snapshots
 
     async def _copy(self, stream: str) -> int:
-        """Append the events that the cluster lacks, and return how many the local stream has."""
+        """Append the events that the cluster lacks, and return the total number of events in the local stream."""
         there = await self._remote.streams.get_version(stream)
         last = await self._local.streams.get_version(stream, consistency="local")
         if there < last:
@@ -217,7 +223,7 @@ class _StoreCopy:
 
     @staticmethod
     async def _digest(store: Store, stream: str, count: int, consistency: Consistency) -> bytes:
-        """A digest of the first `count` events, over the fields that adoption preserves."""
+        """Return a digest of the stream's first `count` events, over the fields that copying preserves."""
         digest = hashlib.sha256(stream.encode())
         async for page in _pages(store, stream, consistency):
             for event in page:

@@ -1,4 +1,7 @@
-"""Packs a user's program into a reproducible ZIP archive, so that an interrupted upload can be resumed."""
+"""Packs a user's program into a ZIP archive.
+
+The same files always give the same bytes, so an interrupted upload can be resumed after packing again.
+"""
 
 from __future__ import annotations
 

@@ -108,9 +108,9 @@ class ClusterClient:
         return not self._tls or url.startswith("https:")
 
     async def change(self, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
-        """Ask the leader to change the cluster, and return the leader's view afterwards. Raises ShoalError.
+        """Ask the leader to change the cluster, and return the resulting cluster status. Raises ShoalError.
 
-        If the outcome is unknown, as when the leader removes itself, poll until `done(view)` is true.
+        If the outcome is unknown, as when the leader removes itself, poll until `done` returns true for the status.
         """
         outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         try:
@@ -169,7 +169,10 @@ class ClusterClient:
         return found
 
     async def correct(self, store: str, correction: dict[str, Any]) -> dict[str, Any]:
-        """Correct the timestamps of a range of events. An `id` makes it safe to retry. Raises ShoalError."""
+        """Correct the timestamps of a range of events. Raises ShoalError.
+
+        The call is safe to retry if `correction` has an `id`.
+        """
         outgoing = Outgoing("POST", _corrections(store), body=msgspec.json.encode(correction))
         return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
 
@@ -189,7 +192,10 @@ def _corrections(store: str) -> str:
 
 
 def _may_try_again(error: ShoalError, *, alone: bool) -> bool:
-    """Whether the request was not applied and may succeed later or at another node."""
+    """Return whether the request was not applied and may succeed on a retry.
+
+    `alone` means that there is only one URL.
+    """
     if isinstance(error, Unreachable):
         return error.outcome == "not-applied" and not alone
     return isinstance(error, NoLeader) or type(error) is Unavailable
@@ -218,7 +224,7 @@ def with_cluster(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) -
 
 
 def views(asked: Sequence[Asked]) -> list[View]:
-    """The views of the nodes that responded. Raises the first error if none did."""
+    """Return the cluster status that each responding node reported. Raises the first error if no node responded."""
     found = [each.view for each in asked if each.view is not None]
     if not found:
         raise next(each.error for each in asked if each.error is not None)

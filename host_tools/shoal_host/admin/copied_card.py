@@ -1,6 +1,6 @@
 """`shoal ca rename`: give a copied SD card its own node name and key.
 
-The data is moved aside, because a cluster can lose events if two nodes start from the same Raft log and vote. Other
+The data is moved aside, because a cluster can lose events if two nodes start from copies of the same Raft state. Other
 files, such as access tokens, stay.
 """
 

@@ -34,7 +34,10 @@ class Finding:
 
 
 def best_view(found: Sequence[View]) -> View:
-    """Return the view of the leader with the highest term, or of the most up-to-date node if none is leader."""
+    """Return the most authoritative cluster status: that of the leader with the highest term.
+
+    If no node is leader, return the status from the most up-to-date node.
+    """
     return max(found, key=lambda view: (view["role"] == "leader", view["term"], view["last_index"]))
 
 
@@ -88,7 +91,7 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
 
 
 def _conflicts(found: Sequence[View]) -> Iterator[Finding]:
-    """Yield a finding for each node that reports an identity conflict. Earlier releases report no conflicts."""
+    """Yield a finding for each node that reports an identity conflict. Nodes on old releases never report one."""
     for view in found:
         what, _, todo = view.get("conflict", "").partition(". ")
         if what:
@@ -168,7 +171,7 @@ def _of_node(view: View) -> Iterator[Finding]:
     if view["removed"]:
         yield Finding("warning", f"{name}: {view['status']}", f"wipe {name} and add it again, or turn it off")
     elif view["status"] and view["members"] and view["leader"] is not None:
-        yield Finding("info", f"{name}: {view['status']}", "nothing, unless this persists")
+        yield Finding("info", f"{name}: {view['status']}", "no action is needed unless this persists")
 
 
 def _members(view: View) -> Iterator[Finding]:
@@ -177,7 +180,7 @@ def _members(view: View) -> Iterator[Finding]:
             yield Finding(
                 "info",
                 f"{member['id']} is a learner and does not vote",
-                f"nothing: it votes when it has caught up. If it was added with --role learner: shoal cluster promote "
+                f"wait: it votes when it has caught up. If it was added with --role learner, run shoal cluster promote "
                 f"{member['id']}",
             )
         if (member["lag"] or 0) > LAG_ENTRIES and member["alive"]:
@@ -206,7 +209,10 @@ def _non_members(view: View) -> Iterator[Finding]:
 
 
 def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
-    """Return (id, role, url, alive, lag) for each member in `view`. A missing lag is computed from `found`."""
+    """Return (id, role, url, alive, lag) for each member in the cluster status `view`.
+
+    If `view` lacks a member's lag, the lag is computed from that member's own status in `found`.
+    """
     own = {each["node_id"]: each for each in found}
     rows = []
     for member in view["members"]:

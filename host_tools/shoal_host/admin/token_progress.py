@@ -21,7 +21,8 @@ def shares_tokens(
 ) -> bool:
     """Return whether the node belongs to a cluster that replicates its access tokens. Raises ConfigError.
 
-    May wait a few seconds for a node that has only just joined to write the file with the answer.
+    The answer is read from a file that the node writes. If the node has only just joined, wait a few seconds for that
+    file.
     """
     until_s = now_s() + _STARTUP_S
     while (record := load_record(data_dir)) is None:

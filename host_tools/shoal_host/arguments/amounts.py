@@ -31,7 +31,7 @@ _DURATION: Final = re.compile(f"(?:{_DURATION_PART.pattern})+")
 def duration_us(text: str) -> int | None:
     """Parse a duration such as `1y`, `1.5h`, `90 min` or `1h30m` into microseconds. Return None if it is invalid."""
     if not _DURATION.fullmatch(text) or re.search(r"y(ears?)? ?[0-9.]+ ?m(?!in)", text):
-        return None  # this includes `1y6m`: the user probably means six months, but `m` is minutes
+        return None  # `1y6m` is rejected too: the user probably means six months, but `m` is minutes
     parts = _DURATION_PART.findall(text)
     return round(sum(Decimal(number) * DURATIONS_MS[unit[0]] * 1000 for number, unit in parts))
 

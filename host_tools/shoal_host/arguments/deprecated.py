@@ -1,4 +1,4 @@
-"""Aliases for the option and command names of earlier releases. Help and shell completion hide them."""
+"""Aliases for the option and command names of earlier releases. They appear in neither help nor shell completion."""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ from shoal.system.text_files import foreign_character, not_utf8
 
 _TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"')
 _REMEDIES: Final = (
-    (r"^\s*```", "remove the lines with ```, which belong to the page that it was copied from"),
+    (r"^\s*```", "remove the lines with ```, which belong to the page that the JSON was copied from"),
     (r"^\s*(//|/\*|#)", "remove the comment: JSON does not allow comments"),
     (r"\b(NaN|nan|inf|Infinity)\b", "JSON has no NaN and no infinity: write null, or leave the name out"),
     (r"\b(None|True|False)\b", "write null, true and false"),

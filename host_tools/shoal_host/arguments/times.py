@@ -80,7 +80,10 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
 
 
 def _placed(local: datetime, zone: tzinfo | None) -> datetime:
-    """Convert a local time to UTC, where the two occurrences of a repeated local time compare as different."""
+    """Convert a local time to UTC.
+
+    A local time that occurs twice gives two different UTC times, depending on `fold`.
+    """
     return (local if zone is None else local.replace(tzinfo=zone)).astimezone(UTC)
 
 
@@ -96,7 +99,7 @@ class When(click.ParamType[int]):
         if isinstance(value, int):
             return value
         if self._edge != "at" and _NUMBER.fullmatch(value):
-            # Pass the number on unchecked. The node decides whether a small number is in the wrong unit.
+            # Do not validate the number here. The node checks whether it is too small to be in microseconds.
             return int(value)
         try:
             return read_time(value, self._edge, datetime.now(UTC))

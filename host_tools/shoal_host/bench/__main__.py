@@ -26,7 +26,7 @@ Examples:
 )
 @json_option
 @click.option(
-    "--quick", is_flag=True, help="Finish in a few minutes, with smaller stores and shorter phases."
+    "--quick", is_flag=True, help="Finish in a few minutes, with smaller stores and shorter measurements."
 )
 @click.option(
     "--only",
@@ -40,7 +40,7 @@ Examples:
 @click.option(
     "--data-dir",
     type=click.Path(file_okay=False, exists=True, path_type=Path),
-    help="A directory on the disk to measure. Default: the current one.",
+    help="A directory on the disk to measure. Default: the current directory.",
 )
 def bench(
     *, as_json: bool, quick: bool, only: tuple[str, ...], cluster: bool, as_list: bool, data_dir: Path | None

@@ -32,33 +32,37 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("append-batch-1000", "1 writer, 1,000 events per append", writes.batch_1000),
         Scenario("http", "64 connections, 1 event per request", http.appends),
         Scenario("read-pages", "a stream in pages of 1,000", reads.pages),
-        Scenario("read-type", "events of a type among few and many", reads.by_type),
-        Scenario("append-long-stream", "append to a long stream against a new one", reads.long_stream),
+        Scenario("read-type", "read by event type from a small and a large store", reads.by_type),
+        Scenario("append-long-stream", "append to a long stream and to a new stream", reads.long_stream),
         Scenario("subscription-latency", "time from an append to its delivery", subscriptions.latency),
         Scenario(
             "subscription-catch-up", "1 and 50 consumers catch up with a full store", subscriptions.catch_up
         ),
         Scenario("subscription-live-sse", "events pushed over HTTP as they are appended", push.live),
         Scenario("subscription-idle", "1,000 idle subscriptions and 64 writers", idle.idle),
-        Scenario("subscription-acks", "acks one by one, together, and lazy", acks.acks),
+        Scenario("subscription-acks", "single, batched and lazily persisted acks", acks.acks),
         Scenario("memory", "RSS of shoald, idle and after many events", footprint.resident),
-        Scenario("start", "start of a process to its first append", footprint.first_append),
+        Scenario("start", "time from process start to the first append", footprint.first_append),
         Scenario("wear", "bytes to disk per event", wear.batches),
         Scenario("wear-slow", "bytes to disk per event at one event a second", wear.slowly),
         Scenario(
-            "cluster", "three nodes: on the leader, through a follower, linearizable reads", embedded.rows
+            "cluster",
+            "three nodes: appends and linearizable reads, on the leader and on a follower",
+            embedded.rows,
         ),
         Scenario(
             "cluster-http", "three nodes, 64 connections, compared with etcd and NATS", comparison.appends
         ),
         Scenario("cluster-killed", "three nodes: the leader killed repeatedly", outages.killed),
         Scenario("cluster-paused", "three nodes: the leader paused", outages.paused),
-        Scenario("cluster-slow-disk", "three nodes on slow disks that stall: no election", disks.slow),
-        Scenario("cluster-hung-disk", "three nodes: a sync of the leader hangs for 10 s", disks.hung),
+        Scenario("cluster-slow-disk", "three nodes: elections while disks are slow or stall", disks.slow),
+        Scenario("cluster-hung-disk", "three nodes: the leader's disk hangs for 10 s", disks.hung),
         Scenario("backup", "backups, and appends during them", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
-        Scenario("microcontroller", "events from MicroPython, against the HTTP API", microcontroller.rows),
-        Scenario("peers", "the same appends in eventsourcing and umadb", other_stores.others),
+        Scenario(
+            "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows
+        ),
+        Scenario("peers", "the same appends in shoal, eventsourcing and umadb", other_stores.others),
     )
 }
 CLUSTER: Final = tuple(name for name in SCENARIOS if name.partition("-")[0] == "cluster")

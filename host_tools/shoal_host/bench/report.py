@@ -55,7 +55,9 @@ def _busy(percent: float) -> str:
     """Return a warning if other processes used enough CPU to distort the results, or "" otherwise."""
     if percent < _BUSY_PERCENT:
         return ""
-    return f"The machine was {percent:.0f} % busy with other processes: rates are low, ratios unreliable.\n"
+    return (
+        f"The machine was {percent:.0f} % busy with other processes: rates are too low, ratios unreliable.\n"
+    )
 
 
 def one_line(row: Row) -> str:

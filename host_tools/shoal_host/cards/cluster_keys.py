@@ -21,7 +21,7 @@ from shoal_host.cards.sudo import give_to_caller
 
 
 class MadeCard(msgspec.Struct, frozen=True):
-    """How a card was provisioned. The inventory records this because it cannot be read from a card after booting."""
+    """How a card was provisioned. The inventory keeps these facts because they cannot be read from a booted card."""
 
     https: bool
     join_token_sha256: str
@@ -67,7 +67,10 @@ class ClusterKeys:
             return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
 
     def remember(self, change: Inventory, *, forget_others: bool) -> None:
-        """Store the founders and cards of `change` in the inventory. With `forget_others`, drop all other cards."""
+        """Merge the cards of `change` into the inventory, and replace the list of boards that bootstrap the cluster.
+
+        With `forget_others`, drop the cards that are not in `change`.
+        """
         with locked(self.directory):
             cards = ({} if forget_others else self.inventory().cards) | change.cards
             write_durably(self._inventory_file, msgspec.json.encode(Inventory(change.founders, cards)))

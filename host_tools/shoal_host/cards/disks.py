@@ -14,7 +14,7 @@ _SYSTEM: Final = {"/", "/boot", "/boot/efi", "/boot/firmware", "/home", "/usr", 
 
 
 class Disk(NamedTuple):
-    """A block device. `refusal` says why it must not be written, and `doubt` why it may not be an SD card."""
+    """A block device. `refusal` says why it must not be written, and `doubt` says why it might not be an SD card."""
 
     device: str
     model: str

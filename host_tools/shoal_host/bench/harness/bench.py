@@ -123,13 +123,13 @@ class Bench:
         self._numbers = count()
 
     def fresh(self, name: str) -> Path:
-        """Create a new directory for a phase."""
+        """Create a new, empty directory for one measurement."""
         path = self.directory / f"{name}-{next(self._numbers)}"
         path.mkdir()
         return path
 
     def done_with(self, path: Path) -> None:
-        """Remove the directory of a phase."""
+        """Remove a directory that `fresh` created."""
         shutil.rmtree(path)
 
     async def run_job(self, kind: type[T], job: Callable[..., Any], *arguments: Any) -> T:

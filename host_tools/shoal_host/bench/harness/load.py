@@ -21,7 +21,7 @@ _CREATED: Final = b"HTTP/1.1 201"
 WARM_UP_S: Final = 0.3
 
 Append = Callable[[], Awaitable[object]]
-"""A function that appends one event to a writer's stream, and returns when the event is durable on a majority."""
+"""A function that appends one event to a writer's stream, and returns once a quorum has stored the event durably."""
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -107,7 +107,10 @@ def request(method: str, path: str, body: bytes = b"", accept: str = "*/*") -> b
 
 @on_best_loop
 async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
-    """Job: each connection appends single events to its own stream. The connections are spread over `ports`."""
+    """Append single events on each connection, to one stream per connection.
+
+    The connections are spread over `ports`. Runs in a child process.
+    """
     end = time.perf_counter() + seconds
 
     def appends(stream_id: str) -> Callable[[], bytes | None]:
@@ -152,9 +155,10 @@ async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]])
 
 @on_best_loop
 async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long_events: int) -> float:
-    """Job: append `events` events in batches of 1,000 over 4 connections, and return the elapsed seconds.
+    """Append `events` events in batches of 1,000 over 4 connections, and return the elapsed seconds.
 
     `long_stream` gets the first `long_events` events. Evenly spread among all events are `rare` events of `RARE_TYPE`.
+    Runs in a child process.
     """
     blocks = iter(range(0, events, 1_000))
     every = events // rare

@@ -81,7 +81,10 @@ async def subscribe(port: int, name: str, pattern: str) -> None:
 async def produce(
     port: int, subscription: str, seconds: float, rate: int, batch: int, connections: int
 ) -> Produced:
-    """Job: wait until the reader has connected to the subscription, then append up to `rate` events a second."""
+    """Wait until the reader has connected to the subscription, then append up to `rate` events a second.
+
+    Runs in a child process.
+    """
     await _wait_for_consumer(port, subscription)
     began, cpu = time.perf_counter(), time.process_time()
     counts = await asyncio.gather(
@@ -124,7 +127,10 @@ async def _append(port: int, stream_id: str, seconds: float, rate: float, batch:
 
 @on_best_loop
 async def read(port: int, subscription: str, seconds: float, ack_every: int) -> Arrived:
-    """Job: count and ack the events that the server pushes, for `seconds` after the first event arrives."""
+    """Count and ack the events that the server pushes, for `seconds` after the first event arrives.
+
+    Runs in a child process.
+    """
     wire = await Wire.open(port)
     path = f"/v1/subscriptions/{subscription}"
     _, pushed = await asyncio.get_running_loop().create_connection(Pushed, "127.0.0.1", port)

@@ -42,7 +42,7 @@ def new_events(start: int, count: int, event_type: str = COMMON_TYPE) -> list[Ne
 
 
 class Appends(msgspec.Struct):
-    """The results of one phase of appending."""
+    """The results of one timed run of appends."""
 
     events: int
     seconds: float

@@ -31,7 +31,7 @@ _BATCH: Final = 100
 
 
 class Acked(msgspec.Struct, frozen=True):
-    """The results of one phase: events acked per second, journal bytes per event, and call latencies."""
+    """The results of one repetition: events acked per second, journal bytes per event, and call latencies."""
 
     rate: float
     bytes: float
@@ -41,7 +41,7 @@ class Acked(msgspec.Struct, frozen=True):
 
 
 async def acks(bench: Bench) -> list[Row]:
-    """Measure acks in four modes: one at a time, on 64 subscriptions, in batches, and lazy (persisted later)."""
+    """Measure acks sent one at a time, on 64 subscriptions at once, in batches, and with lazy (delayed) persistence."""
     found = await bench.run_phases(dict[Mode, Acked], ack_phase, bench.sizes.ack_s, bench.sizes.probe_s / 2)
     return [_row(mode, [phase[mode] for phase in found]) for mode in MODES]
 
@@ -60,7 +60,10 @@ def _row(mode: Mode, found: list[Acked]) -> Row:
 
 
 async def ack_phase(directory: str, seconds: float, probe_s: float) -> dict[Mode, Acked]:
-    """Job: ack in each mode for `seconds` in one store, and probe the disk before and after each mode."""
+    """Ack in each mode for `seconds` in one store, and probe the disk before and after each mode.
+
+    Runs in a child process.
+    """
     from shoal.config import Config
     from shoal.node.node import Node
 

@@ -32,7 +32,7 @@ class Saved(msgspec.Struct, frozen=True):
 
 
 def save(port: int, path: str) -> Saved:
-    """Job: download a full backup into a file."""
+    """Download a full backup into a file. Runs in a child process."""
     began = time.perf_counter()
     connection = http.client.HTTPConnection("127.0.0.1", port)
     connection.request("GET", "/v1/backup")
@@ -43,7 +43,7 @@ def save(port: int, path: str) -> Saved:
 
 
 def copy(directory: str, path: str) -> Saved:
-    """Job: concatenate the database files into one file, as a baseline."""
+    """Concatenate the database files into one file, as a baseline. Runs in a child process."""
     began = time.perf_counter()
     with Path(path).open("wb") as file:
         for each in sorted(Path(directory).rglob("*")):
@@ -55,7 +55,10 @@ def copy(directory: str, path: str) -> Saved:
 
 
 def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
-    """Job: download backups for `seconds`, at up to `bytes_s` bytes a second. Returns the bytes received."""
+    """Download backups for `seconds`, at up to `bytes_s` bytes a second. Returns the bytes received.
+
+    Runs in a child process.
+    """
     end, count = time.perf_counter() + seconds, 0
     while time.perf_counter() < end:
         connection = http.client.HTTPConnection("127.0.0.1", port)
@@ -70,7 +73,7 @@ def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
 
 
 async def rows(bench: Bench) -> list[Row]:
-    """Compare a backup with a file copy, and measure append latency with a fast, a slow and no backup running."""
+    """Compare a backup with a file copy. Also measure append latency during fast and slow backups, and without any."""
     large, directory = await bench.large(), bench.fresh("backup")
     port, sizes = free_port(), bench.sizes
     saved: list[Saved] = []

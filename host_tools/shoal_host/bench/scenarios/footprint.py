@@ -97,7 +97,7 @@ async def first_append(bench: Bench) -> list[Row]:
             "s",
             reopened,
             Ratio(reopened.median / first.median, "an empty directory", first.median),
-            (at_most("within 0.2 s of that", reopened.median - first.median, 0.2),),
+            (at_most("within 0.2 s of an empty directory", reopened.median - first.median, 0.2),),
         ),
     ]
 

@@ -26,7 +26,10 @@ def empty_server(directory: Path, port: int) -> AbstractAsyncContextManager[int]
 
 @on_best_loop
 async def serve_empty(port: int) -> None:
-    """Job: read the body of each request and respond with an empty 201, until the process is killed."""
+    """Read the body of each request and respond with an empty 201, until the process is killed.
+
+    Runs in a child process.
+    """
     from aiohttp import web
 
     async def respond(request: web.BaseRequest) -> web.StreamResponse:
@@ -67,7 +70,7 @@ async def appends(bench: Bench) -> list[Row]:
             "events/s",
             rate,
             Ratio(ratio.median, "aiohttp returning an empty 201", against.median),
-            (at_least("0.5 of the empty 201", ratio.median, 0.5),),
+            (at_least("half the rate of bare aiohttp", ratio.median, 0.5),),
             {
                 "ratio": ratio,
                 "empty_rate": against,

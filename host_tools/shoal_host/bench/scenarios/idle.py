@@ -29,7 +29,7 @@ _WAIT_MS: Final = 600_000
 _MB: Final = 1_000_000
 _WARM_UP_S: Final = 0.3
 _PAUSE_S: Final = 0.3
-"""An unmeasured period of appends, which gives the new subscriptions time to be written to the database."""
+"""How long to append before measuring resumes, so that the new subscriptions are written to the database first."""
 
 
 class Idle(msgspec.Struct, frozen=True):
@@ -69,7 +69,7 @@ async def idle(bench: Bench) -> list[Row]:
             "events/s",
             Spread.of(found.with_idle),
             ratio,
-            (at_most("5 % slower than without", slower, 5),),
+            (at_most("5 % slower than without subscriptions", slower, 5),),
             details,
         ),
         Row(
@@ -99,10 +99,10 @@ def selections() -> list[tuple[SubscriptionType, Any]]:
 
 
 async def idle_phases(directory: str, pairs: int) -> Idle:
-    """Job: append alternately to two stores, one with idle subscriptions and one without.
+    """Append alternately to two stores, one with idle subscriptions and one without.
 
     The stores share a process, so comparing them hides the garbage collection that the subscriptions cause. Time in the
-    collector is therefore measured separately, before and after subscribing.
+    collector is therefore measured separately, before and after subscribing. Runs in a child process.
     """
     import shoal
 

@@ -1,4 +1,4 @@
-"""Compares the client for microcontrollers, on MicroPython's unix port, with the HTTP API."""
+"""Compares the upload rate of the microcontroller client, run by MicroPython on Linux, with that of the HTTP API."""
 
 from __future__ import annotations
 

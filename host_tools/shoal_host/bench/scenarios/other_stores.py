@@ -37,7 +37,7 @@ Append = Callable[[int], None]
 
 
 class Peer(msgspec.Struct, frozen=True):
-    """A store to compare with, and the function that runs one phase on it."""
+    """A store to compare with, and the function that runs one timed measurement on that store."""
 
     package: str
     about: str
@@ -144,7 +144,10 @@ async def _eventsourcing(bench: Bench, writers: int, batch: int) -> Phase:
 def eventsourcing_phase(
     directory: str, writers: int, batch: int, seconds: float, probe_s: float, _: None
 ) -> Phase:
-    """Job: append with eventsourcing's SQLite recorder, which uses WAL and the default of synchronous=FULL."""
+    """Append with eventsourcing's SQLite recorder, which uses WAL and the default of synchronous=FULL.
+
+    Runs in a child process.
+    """
     from eventsourcing.sqlite import SQLiteApplicationRecorder, SQLiteDatastore
 
     store = SQLiteDatastore(f"{directory}/events.db", pool_size=1, max_overflow=0, pool_timeout=60)
@@ -187,7 +190,7 @@ async def _umadb(bench: Bench, writers: int, batch: int) -> Phase:
 
 
 def umadb_phase(directory: str, writers: int, batch: int, seconds: float, probe_s: float, port: int) -> Phase:
-    """Job: append to UmaDB with one client per writer. The server syncs before it responds."""
+    """Append to UmaDB with one client per writer. The server syncs before it responds. Runs in a child process."""
     import umadb
 
     with contextlib.ExitStack() as stack:

@@ -58,13 +58,13 @@ async def pages(bench: Bench) -> list[Row]:
 
 
 async def fill_stream(directory: str, events: int) -> None:
-    """Job: fill one stream and close the store, so that later reads come from the database file."""
+    """Fill one stream and close the store, so that later reads come from the database file. Runs in a child process."""
     async with shoal.open(data_dir=Path(directory)) as store:
         await fill(store, STREAM, events)
 
 
 async def read_phases(directory: str, events: int, seconds: float) -> Reads:
-    """Job: read the whole stream repeatedly."""
+    """Read the whole stream repeatedly. Runs in a child process."""
     result = Reads([], [], [])
     async with shoal.open(data_dir=Path(directory)) as store:
         await _read_whole(store, events, touch=True)
@@ -138,7 +138,7 @@ async def by_type(bench: Bench) -> list[Row]:
             "ms",
             big,
             Ratio(ratio, f"among {sizes.small_events:,}", small.median),
-            (at_most(f"1.5x the time among {sizes.small_events:,}", ratio, 1.5),),
+            (at_most(f"1.5x the time in a store of {sizes.small_events:,} events", ratio, 1.5),),
             {"small_ms": small, "large_ms": big},
         )
     ]
@@ -150,7 +150,7 @@ def is_rare(position: int, every: int) -> bool:
 
 
 async def fill_mixed(directory: str, events: int, rare: int) -> None:
-    """Job: fill a store, spreading the rare events evenly among the common ones."""
+    """Fill a store, spreading the rare events evenly among the common ones. Runs in a child process."""
     async with shoal.open(data_dir=Path(directory)) as store:
         every = events // rare
         for start in range(0, events, _BLOCK):
@@ -162,7 +162,7 @@ async def fill_mixed(directory: str, events: int, rare: int) -> None:
 
 
 async def type_phases(small: str, large: str, rare: int) -> ByType:
-    """Job: read from the two stores alternately. The first read of each only warms the caches."""
+    """Read from the two stores alternately. The first read of each only warms the caches. Runs in a child process."""
     result = ByType([], [])
     async with shoal.open(data_dir=Path(small)) as few, shoal.open(data_dir=Path(large)) as many:
         for turn in range(2 * PHASES + 1):
@@ -181,7 +181,7 @@ async def type_phases(small: str, large: str, rare: int) -> ByType:
 
 
 class LongStream(msgspec.Struct, frozen=True):
-    """The p99 latency of appends in each phase, in seconds."""
+    """The p99 latency of appends to a long stream and to a new stream, in seconds, with one value per repetition."""
 
     long_p99_s: list[float]
     new_p99_s: list[float]
@@ -207,7 +207,7 @@ async def long_stream(bench: Bench) -> list[Row]:
 
 
 async def long_phases(directory: str, appends: int) -> LongStream:
-    """Job: append alternately to the long stream and to a new stream."""
+    """Append alternately to the long stream and to a new stream. Runs in a child process."""
     result = LongStream([], [])
     async with shoal.open(data_dir=Path(directory)) as store:
         at = await store.streams.get_version(LONG_STREAM)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _STORE: Final = "main"
 _PAUSE_S: Final = 0.005
-"""The pause between appends. Without it, fast appends would so outnumber delayed ones that p99 would miss them."""
+"""The pause between appends. Without a pause, fast appends would be so numerous that p99 would hide the slow ones."""
 _POLL_S: Final = 1.0
 _TIMEOUT_S: Final = 1_800
 
@@ -56,7 +56,7 @@ async def rows(bench: Bench) -> list[Row]:
 
 
 async def measure(directory: str, events: int, alone_s: float) -> Removal:
-    """Job: fill a stream and remove its events, while one writer appends to another stream."""
+    """Fill a stream and remove its events, while one writer appends to another stream. Runs in a child process."""
     from shoal.config import Config, StoreConfig
     from shoal.node.node import Node
 

@@ -24,7 +24,7 @@ _WARM_UP: Final = 50
 _PAGE: Final = 1_000
 _BLOCK: Final = 1_000
 _KINDS: Final = 100
-"""The catch-up store has this many streams, and this many event types besides `COMMON_TYPE`."""
+"""The number of streams in the catch-up benchmark, and also the number of event types besides `COMMON_TYPE`."""
 _OF_EACH: Final = 25
 
 
@@ -32,7 +32,7 @@ _OF_EACH: Final = 25
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """The results of one phase: latencies of delivery, append and ack, and the disk's latency at the time."""
+    """The results of one repetition: latencies of delivery, append and ack, and the disk's latency at the time."""
 
     p50_s: float
     p99_s: float
@@ -65,7 +65,7 @@ async def latency(bench: Bench) -> list[Row]:
 
 
 async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
-    """Job: append single events, each after the previous one has been delivered and acked."""
+    """Append single events, each after the previous one has been delivered and acked. Runs in a child process."""
     import shoal
 
     place = Path(directory)
@@ -120,7 +120,7 @@ async def _delivered_s(
 
 
 class CatchUp(msgspec.Struct, frozen=True):
-    """The events per second in each phase.
+    """The events per second, with one value per repetition.
 
     `pages` is the baseline of plain reads. The other fields count delivered and acked events: `every` for one consumer
     of all events, `of_type` for one consumer of one type, and `many` for fifty consumers.
@@ -170,7 +170,10 @@ def _row(name: str, what: str, rates: list[float], found: CatchUp, must: float |
 
 
 async def fill_kinds(directory: str, events: int) -> None:
-    """Job: fill `_KINDS` streams. Every second event has `COMMON_TYPE`; the rest cycle through `_KINDS` types."""
+    """Fill `_KINDS` streams. Every second event has `COMMON_TYPE`; the rest cycle through `_KINDS` types.
+
+    Runs in a child process.
+    """
     import shoal
 
     size = min(_BLOCK, events // _KINDS)
@@ -181,7 +184,7 @@ async def fill_kinds(directory: str, events: int) -> None:
 
 
 def type_at(position: int) -> str:
-    """The type of the event at this position of the catch-up store."""
+    """Return the type that `fill_kinds` gives to the event at `position`."""
     return f"type-{position // 2 % _KINDS}" if position % 2 else COMMON_TYPE
 
 
@@ -197,7 +200,10 @@ def _selections(events: int) -> list[Selection]:
 
 
 async def catch_up_phases(directory: str, events: int) -> CatchUp:
-    """Job: measure plain reads, a subscription to all events, a subscription to one type, and fifty subscriptions."""
+    """Measure plain reads, a subscription to all events, a subscription to one type, and fifty subscriptions.
+
+    Runs in a child process.
+    """
     import shoal
 
     result = CatchUp([], [], [], [])

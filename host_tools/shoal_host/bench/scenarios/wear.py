@@ -68,7 +68,10 @@ async def _batch(bench: Bench, name: str, batch: int, events: int, limit: int) -
 
 
 async def append_counting(data_dir: str, events: int, batch: int) -> Wear:
-    """Job: append batches to one stream, and count the bytes written between opening and closing the store."""
+    """Append batches to one stream, and count the bytes written between opening and closing the store.
+
+    Runs in a child process.
+    """
     from shoal.config import Config
     from shoal.node.node import Node
 
@@ -99,7 +102,10 @@ async def _sqlite_per_event(directory: Path, events: int, batch: int) -> float:
 
 
 def sqlite_counting(directory: str, events: int, batch: int) -> int:
-    """Job: insert events into a plain SQLite table with a durable commit per batch, and return the bytes written."""
+    """Insert events into a plain SQLite table with a durable commit per batch, and return the bytes written.
+
+    Runs in a child process.
+    """
     import apsw
 
     before = _written()
@@ -161,7 +167,10 @@ async def slowly(bench: Bench) -> list[Row]:
 
 
 def append_slowly(data_dir: str, seconds: int) -> Wear:
-    """Job: run the real store on a fake clock that advances as soon as each second's work is done."""
+    """Run the real store on a fake clock that advances as soon as each second's work is done.
+
+    Runs in a child process.
+    """
     from shoal.testing.clock import FakeClock
 
     clock = FakeClock()

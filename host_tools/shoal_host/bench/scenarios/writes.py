@@ -33,10 +33,10 @@ _COLUMNS: Final = ("position", "stream", "version", "type", "event_id", "own_id"
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """The results of one phase of durable appends.
+    """The results of one timed run of durable appends.
 
-    `sustained` is the append rate including the time to close the store. Each `disk_` field is the mean of two
-    disk probes, one before the phase and one after it.
+    `sustained` is the append rate including the time to close the store. Each `disk_` field is the mean of two disk
+    probes, one before the run and one after it.
     """
 
     rate: float
@@ -50,7 +50,7 @@ class Phase(msgspec.Struct, frozen=True):
 def append_phase(
     directory: str, writers: int, batch: int, seconds: float, probe_s: float, loop: Loop
 ) -> Phase:
-    """Job: append to a new store for `seconds`."""
+    """Append to a new store for `seconds`. Runs in a child process."""
     return run_on(loop, _append_phase(Path(directory), writers, batch, seconds, probe_s))
 
 
@@ -76,7 +76,7 @@ async def _append_phase(directory: Path, writers: int, batch: int, seconds: floa
 
 
 async def phases(bench: Bench, writers: int, batch: int, *, loop: Loop = "asyncio") -> list[Phase]:
-    """Run several short phases, each with its own store and process."""
+    """Repeat a short append measurement several times, each time with a new store and a new process."""
     sizes = bench.sizes
     return await bench.run_phases(Phase, append_phase, writers, batch, sizes.phase_s, sizes.probe_s, loop)
 
@@ -149,7 +149,7 @@ async def _batched(bench: Bench, batch: int, must: float) -> Row:
     ratio = Spread.of(phase.sustained / other for phase, other in zip(found, raw, strict=True))
     targets: tuple[Target, ...] = (
         at_least(f"{must:,.0f}/s (idle 2-core machine)", rate.median, must),
-        at_least("0.5 of raw apsw, closing included", ratio.median, 0.5),
+        at_least("half the rate of raw apsw, including the time to close", ratio.median, 0.5),
     )
     return Row(
         f"append-batch-{batch}",
@@ -183,9 +183,10 @@ def _disk_rate(found: list[Phase]) -> float:
 
 
 def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
-    """Job: measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
+    """Measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
 
     Building the rows is not timed, so the store cannot exceed this rate. WAL checkpoints are timed, as in the store.
+    Runs in a child process.
     """
     from shoal.storage.tables.database import open_connection
     from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate

@@ -103,14 +103,14 @@ def hung_row(outages: list[float], errors: list[str]) -> Row:
         f"a sync of the leader hangs for {_HANG_MS / 1000:g} s: longest time without a response, {len(outages)} trials",
         "s",
         found,
-        targets=(at_most("writes resume under 3 s", found.high, 3),),
+        targets=(at_most("writes resume within 3 s", found.high, 3),),
         details={"trials_s": outages, "errors": errors},
     )
 
 
 @asynccontextmanager
 async def _lab(directory: Path) -> AsyncIterator[LabCluster]:
-    """Run three lab nodes that are connected directly, without proxies. Raises JobFailed."""
+    """Run three nodes whose disk faults can be injected, without network proxies. Raises JobFailed."""
     from shoal_host.lab.cluster import LabCluster
     from shoal_host.lab.network import Proxies
 

@@ -75,7 +75,7 @@ SIDES: Final[dict[Side, float]] = {"leader": 1.3, "follower": 2.3}
 
 
 class Done(msgspec.Struct, frozen=True):
-    """The results of one append phase. `disk_rate` is the mean fdatasync rate before and after the phase."""
+    """The results of one run of appends. `disk_rate` is the mean of the fdatasync rates before and after the run."""
 
     rate: float
     p50_s: float
@@ -84,7 +84,7 @@ class Done(msgspec.Struct, frozen=True):
 
 
 class Reads(msgspec.Struct, frozen=True):
-    """The latencies of a linearizable read and of a round trip in one phase."""
+    """The latencies of linearizable reads and of round trips to a peer, measured in the same run."""
 
     p50_s: float
     p99_s: float
@@ -94,7 +94,7 @@ class Reads(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """The results of one phase. `appends` is keyed by workload name, and `reads` by the member's role."""
+    """The results of one repetition. `appends` is keyed by workload name, and `reads` by the member's role."""
 
     appends: dict[str, Done]
     reads: dict[Side, Reads]
@@ -182,7 +182,10 @@ def reads_row(side: Side, found: list[Reads]) -> Row:
 
 @on_best_loop
 async def phase(directory: str, seconds: float, probe_s: float) -> Found:
-    """Job: start a cluster, measure on the leader, then transfer the leadership and measure as a follower."""
+    """Start a cluster, measure on the leader, then transfer the leadership and measure as a follower.
+
+    Runs in a child process.
+    """
     appends: dict[str, Done] = {}
     reads: dict[Side, Reads] = {}
     place = Path(directory)

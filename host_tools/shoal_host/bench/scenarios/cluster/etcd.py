@@ -55,7 +55,7 @@ async def servers(directory: Path) -> AsyncIterator[list[int]]:
 
 @on_best_loop
 async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
-    """Job: every client appends to its own stream."""
+    """Generate append load on etcd, with one stream per client. Runs in a child process."""
     import aetcd
 
     async with AsyncExitStack() as stack:

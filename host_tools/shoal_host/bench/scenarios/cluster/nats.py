@@ -26,7 +26,10 @@ _STREAM: Final = "bench"
 _READY_S: Final = 20.0
 _PAUSE_S: Final = 0.1
 _STILL_IN_PROCESS: Final = 10164
-"""NATS's error code for "still processing this subject's previous message". It can come even after that ack."""
+"""NATS's error code for "still processing this subject's previous message".
+
+NATS can return this error even after it has acknowledged the previous message.
+"""
 _EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
 
 
@@ -89,7 +92,7 @@ async def _make_stream(port: int) -> None:
 
 @on_best_loop
 async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
-    """Job: every client appends to its own subject."""
+    """Generate append load on NATS, with one subject per client. Runs in a child process."""
     import nats
 
     async with AsyncExitStack() as stack:

@@ -61,7 +61,7 @@ def silence(timestamps: Sequence[float], start: float, end: float) -> float:
 
 @asynccontextmanager
 async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator[AckLog]:
-    """Run `count` appending clients during the `with` block. The clients' first nodes are assigned round-robin."""
+    """Run `count` appending clients during the `with` block. The clients start out spread evenly over `urls`."""
     import shoal
 
     ack_log = AckLog(count)

@@ -82,7 +82,7 @@ async def paused(bench: Bench) -> list[Row]:
 
 
 def paused_row(gaps: list[float], hung: int, errors: list[str]) -> Row:
-    """Build the result row. The value of a trial is the longest wait of any client."""
+    """Build the result row. Each of `gaps` is the longest time that any client waited for a response in one trial."""
     found = Spread.of(gaps)
     return Row(
         "cluster-paused",

@@ -50,7 +50,10 @@ def ports_of(layout: list[Place]) -> list[int]:
 
 @on_best_loop
 async def run_connect(urls: list[str], clients: int, seconds: float, prefix: str) -> Load:
-    """Job: each writer connects to one node with `shoal.connect`, and appends to its own stream."""
+    """Generate append load through `shoal.connect`, with one node and one stream per writer.
+
+    Runs in a child process.
+    """
     import shoal
 
     async with AsyncExitStack() as stack:
