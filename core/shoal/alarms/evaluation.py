@@ -31,9 +31,9 @@ NAME_CHARACTERS: Final = 80
 
 
 class Observation(NamedTuple):
-    """Whether an alarm's condition holds for one subject, which is a stream, a node or a subscription.
+    """The result of checking an alarm's condition for one subject (a stream, a node or a subscription).
 
-    - `version`: for a stream that receives no events, its version. The next leader uses it to detect new events.
+    - `version`: the version of a silent stream. It is stored, so that the next leader can detect new events.
     - `age_ms`: the age of the observed event, if any, at the time `at_ms`.
     - `held_ms`: how long the condition had already held when that event happened.
     """
@@ -78,14 +78,14 @@ class Overflow:
                 self._new[subject] = None
 
     def announce(self, now_ms: int, *, scanning: bool = False) -> str | None:
-        """Return the message of a notification about these subjects, or None if no notification is due.
+        """Return a notification's message about the subjects beyond `MAX_FIRING`, or None if none is due.
 
         `scanning` is true while the probe has not yet checked every subject.
         """
         if scanning or self._scanned_ms is None:
             self._scanned_ms = now_ms
         if len(self._new) < self._restored and now_ms - self._scanned_ms < SETTLE_MS:
-            return None  # the probe may still find the subjects that the previous leader reported
+            return None  # wait: the probe has not yet found as many subjects as the previous leader reported
         if len(self._new) <= self._restored:  # the previous leader has already reported these subjects
             self._new.clear()
         self._restored = 0
@@ -177,14 +177,21 @@ class Evaluator:
             subject.since_ms = subject.latest.at_ms - held_ms
 
     def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
-        """Move the condition's start back to `since_ms`, if it has held for subject `name` since `first_check_ms`."""
+        """Record that the condition of subject `name` began as early as `since_ms`.
+
+        Does nothing unless the condition has held without interruption since `first_check_ms`.
+        """
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds and subject.since_ms <= first_check_ms:
             subject.since_ms = min(subject.since_ms, since_ms)
 
     def changes(self, now_ms: int) -> list[Observation]:
-        """Return an observation for each subject that started (`holds`) or stopped firing since the last call."""
-        # Drop the restored start times of subjects that are no longer observed, such as removed members.
+        """Return an observation for each subject that has started or stopped firing since the last call.
+
+        The observation's `holds` is true if the subject has started firing.
+        """
+        # `_restored` has the start times that were saved before a restart or leader change. Drop the old ones, whose
+        # subjects are no longer observed (for example, removed members).
         self._restored = {
             name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS
         }

@@ -31,7 +31,10 @@ FIRST_PAGE: Final = 4
 REPLAYED_EVENTS: Final = 10_000
 """The maximum number of past events that a probe reads, whether from the whole store or from one stream."""
 SEARCHED_EVENTS: Final = 1_000
-"""How many events to search for a stream's latest value. Streams that the alarm names get `REPLAYED_EVENTS`."""
+"""The maximum number of events that are searched for a stream's latest value.
+
+If the alarm names the stream explicitly, the limit is `REPLAYED_EVENTS` instead.
+"""
 READ_COST: Final = 10
 """The fixed cost of one read from the store. The unit is the cost of decoding one event."""
 SCAN_COST: Final = 5_000
@@ -47,7 +50,7 @@ RESTART_REPORTS: Final = frozenset(
         *("update_trying", "update_delayed", "update_failed", "update_refused", "updated"),
     )
 )
-"""Event types that a microcontroller sends on restart. They do not show that its sensor works."""
+"""Event types that a microcontroller sends on restart. Such events do not prove that its sensor works."""
 
 
 class _EventProbe(Probe[C]):
@@ -71,7 +74,8 @@ class _EventProbe(Probe[C]):
     async def _now(self) -> WallReading:
         """Return the current time, for computing the ages of events.
 
-        If the clock is not set at the first poll, the result is at least the arrival time of the store's newest event.
+        A board's clock may not be set yet at the first poll. In that case, the arrival time of the store's newest event
+        serves as a lower bound.
         """
         now = self._clock.wall()
         if now.quality != "unknown" or self._started:
@@ -85,9 +89,10 @@ class _EventProbe(Probe[C]):
     async def _read_backward(
         self, stream_id: str, start: int | None, take: Callable[[Event], int | None], known: int = NO_STREAM
     ) -> None:
-        """Call `take` for each matching event of a stream, backward from version `start` (None: the newest).
+        """Read a stream backward, and call `take` for each matching event.
 
-        The read stops before version `known`. `take` returns the oldest timestamp that it still needs, or None to stop.
+        The read begins at version `start` (None: the newest), and covers only versions above `known`. `take` returns
+        the oldest timestamp that is still of interest, or None to end the read.
         """
         types, since, position = self._selection.types, None, None
         count, read = min(FIRST_PAGE, self._page), 0
@@ -110,7 +115,7 @@ class _EventProbe(Probe[C]):
                     if types and event.event_type not in types:
                         continue
                     since_us = take(event)
-                    if since_us is None or event.epoch_us <= since_us:  # earlier arrivals are all too old
+                    if since_us is None or event.epoch_us <= since_us:  # all remaining events are too old
                         return
                     if since_us > EARLIEST_US + PROMPT_US:
                         since = timestamp(since_us - PROMPT_US)
@@ -171,7 +176,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
     def waiting_since_ms(self) -> dict[str, int]:
         """Return `{pattern: start time}` while the stream pattern matches no stream, and otherwise `{}`.
 
-        Existing streams need no stored start time, because their last event provides it.
+        The result omits existing streams, because a stream's last event already shows when its silence began.
         """
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
@@ -201,11 +206,11 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         self._started = True
         if versions:
             counted = any(each.timeline.latest for each in self._silences.values())
-            self.warning = None if counted else f"{short(pattern)} {self._nothing} that counts"
+            self.warning = None if counted else f"{short(pattern)} {self._nothing} that this alarm counts"
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
-        else:  # Report the pattern itself as silent, so that a misspelt pattern is noticed.
+        else:  # No stream matches. Fire for the pattern itself, so that the user notices a misspelt pattern.
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
@@ -235,7 +240,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                # After a restart, only a new event may stop a firing alarm. A change of the clock must not.
+                # If the alarm was firing before a restart, only a new event may end the firing. A clock change that
+                # makes an old event look recent must not end it.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
                     self._observe_now(stream_id, "gets events again", holds=False)
@@ -314,7 +320,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
                 self._observe_now(stream_id, "was deleted", holds=False)
                 self._unreadable.pop(stream_id, None)
                 self._late_ms.pop(stream_id, None)
-                if stream_id == self._stream_with_value:  # find out whether another stream has a value
+                if stream_id == self._stream_with_value:  # rescan for another stream with a value
                     self._stream_with_value, self._has_events = None, False
                     self._scan_after, self.scanning = "", True
 
@@ -349,8 +355,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
         if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
             return size >= REPLAYED_EVENTS
-        # With `for_ms`, keep delayed readings in one batch until an undelayed reading follows. Any of them may show
-        # that the condition was interrupted.
+        # With `for_ms`, a backlog of delayed readings is evaluated as one batch, because any reading in the backlog may
+        # show that the condition was interrupted. The first undelayed reading ends the batch.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
     async def _take_batch(self, batch: list[tuple[Event, Value]]) -> None:

@@ -20,7 +20,10 @@ Value = str | float | bool | tuple[()] | None
 
 
 class FieldCache:
-    """Caches the fields that alarms check. Callers hold the lock `reading` per page of events, to limit memory."""
+    """Caches the event fields that alarms check.
+
+    To limit memory use, a caller must hold the lock `reading` while it processes a page of events.
+    """
 
     def __init__(self) -> None:
         self.reading = asyncio.Lock()
@@ -36,7 +39,8 @@ class FieldCache:
         """Return the value of a watched field, or None if the event lacks that field."""
         values = self._values.get(event.position)
         if values is None:
-            data = decode_payload(event.data_raw, event.content_type)  # `event.data` would cache the payload
+            # Avoid `event.data`, which would keep the decoded payload in memory.
+            data = decode_payload(event.data_raw, event.content_type)
             found = ((name, value_at(data, path)) for name, path in self._paths.items())
             values = {name: _small(value) for name, value in found if value is not None}
             self._values[event.position] = values

@@ -1,4 +1,7 @@
-"""Probes, which check an alarm's condition and report the subjects that meet it. See also `event_probes`."""
+"""Probes: each checks one alarm's condition, and reports the streams, nodes or subscriptions that meet it.
+
+The probes that read events are in `event_probes`.
+"""
 
 from __future__ import annotations
 
@@ -61,9 +64,9 @@ class Probe(ABC, Generic[C]):
         return self.evaluator.waiting_since_ms
 
     def backdate(self, first_check_ms: int) -> None:
-        """Recompute when each condition began, now that the wall clock has been set.
+        """Correct the conditions' start times from their stored timestamps, once the wall clock has been set.
 
-        Only conditions that have held since the alarm's first check, at `first_check_ms`, are affected.
+        This affects only conditions that have held since `first_check_ms`, the time of the alarm's first check.
         """
         for name, since_ms in self._stored_waits().items():
             self.evaluator.backdate(name, since_ms, first_check_ms)
@@ -109,7 +112,7 @@ class DiskProbe(Probe[DiskCondition]):
         members = self._members.responding()
         used = await asyncio.gather(*map(self._members.disk_percent, members))
         missing = [node_id for node_id, percent in zip(members, used, strict=True) if percent is None]
-        self.warning = f"has no value for the disk of {', '.join(missing)}" if missing else None
+        self.warning = f"could not check the disk of {', '.join(missing)}" if missing else None
         for node_id, percent in zip(members, used, strict=True):
             if percent is not None:
                 self._observe_now(
@@ -131,6 +134,7 @@ class LagProbe(Probe[LagCondition]):
         else:
             self.warning = None
             counted, above = stats.lag - stats.uncounted, self._condition.above
-            # `stats.lag` is an upper bound. Report only if it and the lower bound, `counted`, give the same result.
+            # The true lag is between `counted` and `stats.lag`. Report only if both bounds are on the same side of the
+            # threshold.
             if counted > above or stats.lag <= above:
                 self._observe_now(name, f"is {counted:,} events behind", holds=counted > above)

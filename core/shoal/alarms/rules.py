@@ -157,7 +157,8 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
 def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
     """Return the full URLs in `former_targets` that the redacted URL `hidden` stands for.
 
-    Raises ValueError unless exactly `count` URLs match, because it would be unclear which targets to keep.
+    `count` is how often the new rule lists `hidden`. Raises ValueError if a different number of URLs match, because it
+    is then unclear which targets to keep.
     """
     meant = [url for url in former_targets if hide_secrets(url) == hidden]
     if len(meant) != count:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class AlarmNode(Protocol):
-    """What alarms need from a node."""
+    """The interface of a node that the alarms use."""
 
     @property
     def leads(self) -> bool: ...
@@ -29,7 +29,10 @@ class AlarmNode(Protocol):
 
 
 class AlarmRunner:
-    """Runs the alarms of all stores on the leader. Supervise `run`, and call `wake` when the leader may change."""
+    """Runs the alarms of all stores on the leader.
+
+    Start `run` as a task, and restart it if it fails. Call `wake` whenever the leader may have changed.
+    """
 
     def __init__(self, node: AlarmNode, members: Members) -> None:
         self._node = node
@@ -52,7 +55,7 @@ class AlarmRunner:
             return await self._load(store_name)
 
     async def run(self) -> None:
-        """Run until cancelled. If an alarm fails, raise its error; the next call then reloads all alarms."""
+        """Run until cancelled, or until an alarm's task raises an error. Calling `run` again reloads all alarms."""
         try:
             while not self._failures:
                 self._woken.clear()

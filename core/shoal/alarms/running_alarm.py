@@ -33,9 +33,9 @@ from shoal.types import timestamp
 FIRST_CHECK_S: Final = 2.0
 """How long a request to create or replace an alarm waits for the alarm's first check."""
 UNSTORED_WAIT_MS: Final = 60_000
-"""A condition's start time is stored once it has held this long, or for a tenth of `for_ms` if that is shorter.
+"""How long a condition must hold before its start time is stored, so that short spikes cause no writes.
 
-Short spikes thus cause no writes.
+If a tenth of `for_ms` is shorter, that applies instead.
 """
 
 _PROBES: Final[dict[type, Callable[[Any, AlarmState, Sources], Probe[Any]]]] = {
@@ -62,7 +62,7 @@ class AlarmContext(NamedTuple):
 
 
 class RunningAlarm:
-    """An alarm with one rule. A change of the rule creates a new instance."""
+    """An alarm that is being evaluated. Its rule is fixed: changing the rule creates a new instance."""
 
     def __init__(self, name: str, state: AlarmState, context: AlarmContext) -> None:
         self.name = name

@@ -17,7 +17,7 @@ Status = Literal["firing", "over", "test"]
 
 
 class Notice(msgspec.Struct, frozen=True):
-    """The part of a notification that is stored. Its `id` is the same in every attempt, and for every target."""
+    """The stored part of a notification. Every delivery attempt to every target carries the same `id`."""
 
     id: str
     state: Status

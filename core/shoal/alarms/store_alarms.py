@@ -46,7 +46,7 @@ class StoreAlarms:
 
     @property
     def current(self) -> bool:
-        """Whether the store still exists, and this node is still the leader in the term that loaded the alarms."""
+        """Whether the store still exists, and this node has been the leader ever since it loaded the alarms."""
         return self._collection.writable
 
     async def start(self) -> None:

@@ -16,12 +16,15 @@ PROMPT_US: Final = 1_000
 The tolerance is needed because appends in one log entry share a timestamp, but get arrival times 1 us apart.
 """
 MAX_DELAY_US: Final = 86_400_000_000
-"""The longest plausible delay of a reading. A longer one suggests an import or a wrong clock, and is ignored."""
+"""The longest plausible delay between an event's timestamp and its arrival.
+
+A longer delay suggests an import or a wrong clock, so the event's age is then counted from its arrival.
+"""
 KEPT_TIMES: Final = 16
 
 
 class Reading(NamedTuple):
-    """When an event happened, and whether it meets a condition. Readings are ordered by time, then by position."""
+    """An event's time, and whether the event meets the alarm's condition. Sorts by time, then by position."""
 
     time_us: int
     position: int
@@ -30,7 +33,10 @@ class Reading(NamedTuple):
 
 
 def time_of(event: Event, now: WallReading) -> int:
-    """Return when an event happened. If the node trusts its clock, the result is capped at the arrival time."""
+    """Return the time at which an event happened.
+
+    An event cannot happen after it arrives, so if the node trusts its clock, the arrival time is an upper limit.
+    """
     if 0 <= event.epoch_us - event.clock_us < PROMPT_US:
         return event.epoch_us
     trusted = now.quality != "unknown" or event.clock_us > LAST_US
@@ -58,7 +64,7 @@ class Timeline:
 
     @property
     def since_us(self) -> int | None:
-        """When the condition began to hold, or None if it does not hold now."""
+        """The time at which the condition began to hold, or None if it does not hold now."""
         return self._holding_us[0] if self._holding_us else None
 
     def held_ms(self, until_us: int) -> int:

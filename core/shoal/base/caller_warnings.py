@@ -1,4 +1,4 @@
-"""Attributes warnings to the application's line that called shoal, even if the call runs on another thread."""
+"""Makes a warning point at the application code that called shoal, even if the call runs on another thread."""
 
 from __future__ import annotations
 

@@ -13,7 +13,10 @@ BUILD_EPOCH_US: Final = 1_793_491_200_000_000
 """2026-11-01, around the time of this release. A clock that reads earlier is wrong."""
 
 UNSYNCHRONISED_US: Final = 16_000_000
-"""The kernel's `maxerror` for an unsynchronised clock: its value at boot, and nine hours after losing NTP."""
+"""The value of the kernel's `maxerror` that means that the clock is not synchronised.
+
+`maxerror` has this value at boot, and reaches it again nine hours after NTP is lost.
+"""
 
 
 class WallReading(NamedTuple):
@@ -67,7 +70,7 @@ class SystemClock:
 
 
 def has_hardware_clock() -> bool:
-    """Whether a battery or a hypervisor keeps the time; every PC is assumed to have such a clock."""
+    """Return whether the machine has a clock that runs while it is off. Every x86 machine is assumed to."""
     return os.uname().machine in {"x86_64", "i686"} or os.path.exists("/sys/class/rtc/rtc0")  # noqa: PTH110
 
 

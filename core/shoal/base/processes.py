@@ -23,7 +23,7 @@ _owned: WeakSet[Owned] = WeakSet()
 
 
 def own(thing: Owned) -> None:
-    """Call `thing.inherited` in every child that is forked from now on."""
+    """Register `thing` as owned by this process. Each child that is forked later calls `thing.inherited`."""
     _owned.add(thing)
 
 

@@ -66,7 +66,10 @@ def is_number(value: Any) -> bool:
 
 
 def add(left: float | Decimal, right: float | Decimal) -> int | float:
-    """Add two numbers, converting each Decimal to a float. On overflow, return an int, which is valid in JSON."""
+    """Add two numbers, converting each Decimal to a float.
+
+    If the sum is too large for a float, return it as an int, because JSON cannot represent infinity.
+    """
     left, right = (float(number) if isinstance(number, Decimal) else number for number in (left, right))
     try:
         finite = isfinite(left + right)

@@ -1,4 +1,4 @@
-"""Escapes user-supplied text, so that it is safe to show in full in a log or on a terminal."""
+"""Escapes control characters in user-supplied text, so that the text is safe to log or print."""
 
 from __future__ import annotations
 

@@ -22,8 +22,8 @@ def compile_wildcard(pattern: str) -> Callable[[str], bool]:
 def wildcard_to_regex(pattern: str) -> str:
     """Translate `pattern` into a regular expression, for use with `re.fullmatch` and `re.DOTALL`.
 
-    Atomic groups prevent backtracking. This is safe because the earliest match of the text between two stars leaves the
-    most room for the rest of the pattern.
+    Atomic groups prevent backtracking, so the text between two stars matches only at its first occurrence. No match is
+    lost, because the first occurrence leaves the most room for the rest of the pattern.
     """
     first, *runs = re.split(r"\*+", pattern)
     if not runs:
@@ -40,7 +40,8 @@ def overlap(one: str, other: str, never_first: str = "") -> bool:
     Neither pattern may begin with that character.
     """
     if "*" in one and "*" in other:
-        # Only the prefixes and suffixes can conflict, because a star can match the middle of the other pattern.
+        # Compare only the text before the first star and after the last star. The middle parts never conflict, because
+        # each pattern's star can match the other pattern's middle part.
         ones, others = one.split("*"), other.split("*")
         ends = (*zip(ones[0], others[0], strict=False), *zip(ones[-1][::-1], others[-1][::-1], strict=False))
         return all(a == b or "?" in (a, b) for a, b in ends)

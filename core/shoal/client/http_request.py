@@ -37,8 +37,8 @@ _OTHER_HOST = frozenset({62, 64})
 class Outgoing(NamedTuple):
     """A request to a node. `path` is already percent-encoded.
 
-    `history` is the store's history id, or "". With it, the node can reject positions from before a restore or
-    recovery.
+    `history` is the store's history id, or "". A restore or recovery changes this id, which lets the node reject event
+    positions that the client obtained before the change.
     """
 
     method: str
@@ -83,7 +83,8 @@ class HttpExchange:
     def inherited(self) -> None:
         """Close the inherited sockets in a forked child. Does nothing if no request was sent before the fork.
 
-        If they stayed open after the parent exits, the node would assume that the parent's consumer is still running.
+        Otherwise the sockets would outlive the parent, and the node would assume that the parent still consumes its
+        subscriptions.
         """
         if self._session is not None:
             self.is_inherited = True
@@ -231,7 +232,7 @@ def _history_header(history: str) -> dict[str, str]:
 async def _send_once(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Stop aiohttp from retrying after a lost connection, as it otherwise does for every method except POST."""
+    """Disable aiohttp's automatic retry after a lost connection, which applies to all methods except POST."""
     import aiohttp
 
     try:
@@ -292,8 +293,8 @@ def trusting(ca_file: Path) -> ssl.SSLContext:
     import ssl
 
     try:
-        text = read_text(ca_file.read_bytes())  # text between the certificates may be in any encoding
-        if "-----BEGIN" not in text:  # given no certificates, Python would trust the system's CAs
+        text = read_text(ca_file.read_bytes())  # tolerates any encoding of comments between certificates
+        if "-----BEGIN" not in text:  # with an empty `cadata`, Python would trust the system's CAs
             raise ValueError("it has no line that begins with -----BEGIN")
         return ssl.create_default_context(cadata=text.encode("ascii", "replace").decode())
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError

@@ -19,7 +19,10 @@ class _Watched(NamedTuple):
 
 
 class LivenessCheck:
-    """Probes a node if none of its event streams delivers data for `every_ms`, and closes them if that fails."""
+    """Closes a node's event streams if the node has stopped responding.
+
+    The node is probed whenever none of its streams has delivered data for `every_ms`.
+    """
 
     def __init__(self, probe: Callable[[Endpoint], Awaitable[bool]], every_ms: int) -> None:
         self._probe = probe

@@ -35,7 +35,10 @@ class _Cluster(msgspec.Struct):
 
 
 class MemberDiscovery:
-    """Keeps `nodes` up to date with the cluster's members. Calls trigger refreshes; an idle client sends nothing."""
+    """Keeps `nodes` up to date with the cluster's members.
+
+    The member list is refreshed only while the application makes requests, so an idle client sends nothing.
+    """
 
     def __init__(
         self,

@@ -87,7 +87,8 @@ class RemoteStore:
         except InvalidRequest as error:
             if error.facts.get("pointer") != "exact":
                 raise
-            # Nodes of feature levels 1 and 2 support neither `exact` nor `until`, and always add numbers as floats.
+            # The node is at feature level 1 or 2: it supports neither `exact` nor `until`, and adds numbers as floats.
+            # If either option is needed, aggregate on the client.
             if exact or until is not None:
                 aggregation = Aggregation(
                     self.streams, AggregateRequest(stream_id, finalize, fold, at, until, exact), consistency

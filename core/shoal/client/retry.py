@@ -39,9 +39,9 @@ class Effect(Enum):
 class RetryPolicy(msgspec.Struct, frozen=True):
     """How many times and how quickly a failed call is retried.
 
-    There are up to `attempts` rounds, and each round tries every node once. The random pause between rounds is at most
-    `base_ms`, a limit that doubles with each round up to `max_ms`. While there is no leader, the client retries until
-    the call times out.
+    There are up to `attempts` rounds, and each round tries every node once. The pause between rounds is random. Its
+    upper limit starts at `base_ms`, and doubles with each round up to `max_ms`. While there is no leader, the client
+    retries until the call times out.
     """
 
     attempts: int = 5
@@ -53,7 +53,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
         return int(backoff(failures, self.base_ms, self.max_ms, jitter=1 - random()))
 
     def pause_after(self, error: ShoalError, failures: int, random: Callable[[], float]) -> int:
-        """Return the pause after a round that ended with `error`. The pause is at least `retry_after_ms`, if given."""
+        """Return the pause before a retry after `error`. It is at least the error's `retry_after_ms`, if any."""
         if awaits_election(error):
             failures = min(failures, _ELECTION_PAUSES)
         return max(self.pause_ms(failures, random), int(error.facts.get("retry_after_ms", 0)))
@@ -89,7 +89,7 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
 
 
 def _decided(error: ShoalError) -> bool:
-    """Return whether `error` proves that no earlier attempt of the write can still be applied.
+    """Return whether `error` proves that a delayed, earlier attempt of the same write would fail too.
 
     A version conflict proves this only if the stream is already past the expected version number. Other expectations,
     such as NO_STREAM or an append condition, may become true later, for example after a delete.

@@ -61,7 +61,10 @@ class RemoteSnapshots(Snapshots):
     async def _one_by_one(
         self, stream_id: str, versions: Sequence[int], consistency: Consistency | None
     ) -> builtins.list[Snapshot]:
-        """Load snapshots that are too large for one response with a request each. Deleted snapshots are skipped."""
+        """Load each snapshot with its own request, because together they are too large for one response.
+
+        Snapshots that were deleted in the meantime are skipped.
+        """
         found = []
         for version in versions:
             with suppress(NotFound):

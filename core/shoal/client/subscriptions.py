@@ -137,7 +137,7 @@ class RemoteSubscriptions(Subscriptions):
     async def _create_or_use(
         self, kind: Any, selector: Any, name: str, start_from: Beginning | int | None, options: dict[str, Any]
     ) -> Subscription:
-        """Create the subscription. With a read-only token, return the existing one if its definition is the same."""
+        """Create the subscription. If the token may not create it, return an identical existing subscription."""
         try:
             return await self.create(kind, selector, name, start_from=start_from, **options)
         except Forbidden as error:
@@ -186,7 +186,8 @@ class RemoteSubscriptions(Subscriptions):
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
         except NotFound as error:
-            # An unknown outcome means that an earlier attempt got no response. It probably did the deletion.
+            # An unknown outcome means that an earlier attempt got no response. That attempt probably deleted the
+            # subscription, so NotFound counts as success.
             if error.outcome != "unknown":
                 raise
 
@@ -227,7 +228,11 @@ class RemoteSubscriptions(Subscriptions):
                 return events
 
     async def _pull_alone(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
-        """Pull events. If the node still holds an abandoned attempt of this pull, let it expire and retry once."""
+        """Pull events from a subscription.
+
+        The node refuses a retried pull while the abandoned first attempt is still waiting there. In that case, wait for
+        the first attempt to expire, and pull once more.
+        """
         try:
             return await self._pull(name, fields)
         except AlreadyExists as error:
@@ -357,7 +362,7 @@ def _definition(kind: Any, selector: Any) -> Definition:
 
 
 def _is_place(start: Beginning | int | None) -> bool:
-    """Return whether `start` is a position above 0, which a restore or recovery may invalidate."""
+    """Return whether `start` refers to a specific event position, which a restore or recovery may invalidate."""
     return isinstance(start, int) and start > 0
 
 

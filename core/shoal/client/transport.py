@@ -71,7 +71,11 @@ class HttpTransport:
         self.options = options
         self.seen_position = 0
         self.history = ""
-        """The store's history id, from the first response. A restore or recovery changes the id on the nodes."""
+        """The store's history id, as given in the first response.
+
+        A restore or recovery gives the store a new id, so the nodes can detect that this client's positions are
+        outdated.
+        """
         self.members = MemberDiscovery(
             self.nodes, self._cluster, options.clock.monotonic_ms, tls=all_tls(urls)
         )
@@ -125,7 +129,7 @@ class HttpTransport:
             leader_first=needs_leader,
         )
         if request.wait_ms:
-            reply = await attempts.run()  # long polls take no slot, because each consumer has only one open
+            reply = await attempts.run()  # `CALLS_AT_ONCE` does not limit long polls: a consumer has only one
         else:
             async with self._slot():
                 reply = await attempts.run()
@@ -150,7 +154,10 @@ class HttpTransport:
             self._slots.release()
 
     def _history_of(self, given: str | None) -> str:
-        """Return the history id to send: `given`, or else `self.history`. Raises OtherHistory if they conflict."""
+        """Return the store's history id to send with a request: `given` if set, and otherwise `self.history`.
+
+        Raises OtherHistory if both are set and differ.
+        """
         if given and self.history not in {"", given}:
             raise OtherHistory(given, self.history)
         return given or self.history
@@ -209,7 +216,10 @@ class HttpTransport:
         self.saw(int(position) if position.isascii() and position.isdigit() else 0)
 
     def _params(self, request: Request) -> Mapping[str, str]:
-        """Return the query parameters. A read gets `wait_for`, so that a lagging node first reaches `seen_position`."""
+        """Return the request's query parameters.
+
+        For a read, add `wait_for`, which makes a lagging node catch up to `seen_position` before it responds.
+        """
         params = request.params
         if request.consistency is not None:
             params = {**params, "consistency": request.consistency}
@@ -304,7 +314,7 @@ class _Attempts:
         return self._attempt_count >= self._options.retry.attempts * len(self._nodes)
 
     def _mark_unresponsive(self) -> None:
-        """Mark each node with an attempt in flight as failed, so that other calls avoid it until it responds."""
+        """Mark the nodes that have not responded to this call as failed, so that other calls avoid them."""
         now_ms = self._options.clock.monotonic_ms()
         self._extend(now_ms)
         for node, _ in self._open.values():
@@ -361,7 +371,7 @@ class _Attempts:
         self._on_failure()
 
     def _pause_ms(self, error: ShoalError, now_ms: int) -> int:
-        """Returns 0 if an untried node is available, and otherwise a pause that grows with each round."""
+        """Return the pause before the next attempt. It is 0 if an untried node is available, except after TooBusy."""
         if not isinstance(error, TooBusy) and self._nodes.fresh(now_ms, self._tried):
             return 0
         options, rounds = self._options, max(1, self._failures // len(self._nodes))

@@ -269,7 +269,8 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
     if event.tags is not None:
         fields["tags"] = event.tags
     if event.occurred_us is not None:
-        # Send a time near 1970 as a string. The node refuses small numbers, because they usually have the wrong unit.
+        # Send a time near 1970 as a string. The node refuses a small numeric timestamp, which usually means that the
+        # caller passed seconds or milliseconds instead of microseconds.
         small = abs(event.occurred_us) < YEAR_US
         fields["occurred_at"] = timestamp(event.occurred_us) if small else event.occurred_us
     return fields

@@ -25,7 +25,10 @@ from shoal.raft.log import Member
 
 ASK_AGAIN_MS: Final = 1000
 STABLE_MS: Final = 3000
-"""Nodes are discovered one at a time, so the initiator waits until the set has been stable for this long."""
+"""How long the set of known nodes must stay unchanged before a new cluster is proposed.
+
+The wait is needed because nodes are discovered one at a time.
+"""
 CANDIDATES_MAX: Final = 64
 OUTBOX_MAX: Final = 256
 
@@ -69,12 +72,12 @@ class Bootstrap:
 
     @property
     def begun(self) -> tuple[Member, ...] | None:
-        """The members for the new cluster's first configuration, or None until its start is durably recorded."""
+        """The members of the new cluster, or None until this node has durably recorded that the cluster started."""
         promise = self._promise
         return promise.members if promise is not None and promise.begun and self.to_save is None else None
 
     def receive(self, candidate: Candidate, now_ms: int) -> None:
-        """Record that a node has connected. It replaces any earlier candidate with the same node id."""
+        """Record that `candidate` has connected, replacing any earlier candidate with the same node id."""
         known = self._candidates.get(candidate.node_id)
         full = known is None and len(self._candidates) >= CANDIDATES_MAX
         if candidate.node_id == self._own.node_id or candidate == known or full:
@@ -134,15 +137,16 @@ class Bootstrap:
     # --- the initiator
 
     def _restart_wait(self, now_ms: int) -> None:
-        """Restart the timer after the known nodes have changed. When it expires, the initiator asks for promises."""
+        """Restart the `STABLE_MS` wait that precedes asking for promises, because the known nodes have changed."""
         if self._promise is None:
             mine = not self._obstacle() and min(self._eligible()) == self._own.node_id
             self.deadline_ms = now_ms + STABLE_MS if mine else None
 
     def _ask(self, now_ms: int) -> None:
-        """Send the periodic messages. The initiator asks for the promises that are still missing.
+        """Resend the bootstrap messages that have not been answered yet.
 
-        Any other node resends its promise, to which a node that has already started the cluster responds with `Begin`.
+        The initiator asks for the promises that are still missing. Every other node resends its own promise. If the
+        cluster has already started, the receiver of that promise responds with `Begin`.
         """
         promise = self._promise
         if promise is None or promise.begun:
@@ -228,7 +232,7 @@ class Bootstrap:
         self.deadline_ms = None
 
     def _send(self, node_id: str, message: Message) -> None:
-        """Queue a message. If a stalled disk has let the queue fill up, drop the message; it is resent later."""
+        """Queue a message, or drop it if the queue is full (during a disk stall). Lost messages are resent."""
         if (node_id, message) not in self._outbox and len(self._outbox) < OUTBOX_MAX:
             self._outbox.append((node_id, message))
 

@@ -27,16 +27,17 @@ class AskGrant(msgspec.Struct, frozen=True, array_like=True, tag="ask"):
 
 
 class BootstrapGrant(msgspec.Struct, frozen=True, array_like=True, tag="grant"):
-    """The sender has durably promised to join the cluster whose member list has the hash `members_hash`.
+    """Announces that the sender has durably promised to join a new cluster.
 
-    If the cluster has already started, the receiver responds with `Begin`.
+    `members_hash` is the hash of that cluster's member list. If the cluster has already started, the receiver responds
+    with `Begin`.
     """
 
     members_hash: bytes
 
 
 class Refuse(msgspec.Struct, frozen=True, array_like=True, tag="refuse"):
-    """The sender refuses to promise to join the cluster. `reason` is an explanation for the operator."""
+    """A node's refusal to join the proposed cluster. `reason` is an explanation for the operator."""
 
     reason: str
 
@@ -51,7 +52,10 @@ Message = AskGrant | BootstrapGrant | Refuse | Begin
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """The `members` that this node has promised to join, initiator first. Binding until the data is wiped."""
+    """This node's promise to join only the cluster of `members`, a list that begins with the initiator.
+
+    The promise is binding until the node's data is wiped.
+    """
 
     members: tuple[Member, ...]
     begun: bool = False

@@ -192,7 +192,8 @@ class CatchUp:
         members = self._node.driver.core.configuration.members
         witness = any(m.witness and m.node_id == sending.node_id for m in members)
         if witness:
-            # Commit the databases first, so that the copy lists the witness as a member.
+            # A witness receives only the copy's first part. Commit the databases now, so that this part already lists
+            # the witness as a member.
             await self._node.hold()
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:

@@ -154,7 +154,7 @@ class ClusterNode:
         )
 
     def _use_identity(self, identity: TlsIdentity) -> None:
-        """Switch to a new key or new CAs. The old ones stay valid until the other members know the new ones."""
+        """Switch to a new key or new CAs. The previous key and CAs stay valid until all members know of the change."""
         self.transport.reload(identity)
         self._identity = self.members.identity = identity
 
@@ -359,7 +359,7 @@ class ClusterNode:
             self.watch.tick()
             self.stale_members.tick()
             if self.members.configuration.members:
-                # Bootstrap is over, even if the configuration came from another member.
+                # This node has a member list, either from its own bootstrap or from a leader. Stop bootstrapping.
                 self._bootstrap.stop()
             self._bootstrap.tick()
             if (leader := self._driver.leader) is not None and self._driver.core.rebuilding:
@@ -455,7 +455,7 @@ class ClusterNode:
         return self.watch.lag_ms
 
     async def accept(self, node_id: str) -> None:
-        """Approve that a member has moved to different hardware. Raises InvalidRequest, Unavailable."""
+        """Approve a member's move to different hardware. Raises InvalidRequest, Unavailable."""
         await self.stale_members.accept(node_id)
 
     def stats(self) -> dict[str, float]:

@@ -1,6 +1,7 @@
 """Encodes and decodes the messages between the members of a cluster.
 
-Each transport frame carries one message as an opaque byte string. A bootstrap message's string is in a one-item list.
+Each transport frame carries one message as an opaque byte string. To mark a bootstrap message, its byte string is
+wrapped in a one-item list.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Tracks nodes that share an identity, and members that have moved to different hardware.
 
-Both cases suggest a cloned SD card, and need an operator. Of two nodes with valid certificates for the same name,
-neither can be preferred. After a move, the original board could start again with older data.
+Both cases suggest a cloned SD card, and need an operator. If two nodes have valid certificates for the same name, the
+cluster cannot tell which is the original. After a move, the original board could start again with older data.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ SILENT_MS: Final = 30_000
 
 
 class DuplicateIdentities:
-    """Tracks the duplicates of one node that have connected recently. `description` names that node in messages."""
+    """Tracks recent connections from clones of one node. `description` names that node in messages."""
 
     def __init__(self, description: str, now_ms: Callable[[], int]) -> None:
         self._description = description

@@ -1,7 +1,7 @@
 """Records each member's latest process, to detect a member that starts from an old copy of its SD card.
 
-Every start increments a boot number in the data directory (`next_boot`). A member that reuses a boot number must
-therefore be running from an old copy. `stale_members` handles such a member.
+Every start increments a boot number in the data directory (`next_boot`), so a member repeats a boot number only if it
+runs from an old copy. `stale_members` handles such a member.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _log: Final = logging.getLogger("shoal.cluster")
 
 
 class KnownProcess(msgspec.Struct, frozen=True):
-    """The last process of a member that was allowed to connect, and hashes that identify its hardware."""
+    """Identifies a member's most recent process whose connection was accepted, and the hardware it ran on."""
 
     node_id: str
     incarnation: bytes
@@ -39,7 +39,7 @@ class StartsRecord(msgspec.Struct, frozen=True):
 
     - `forgot`: whether this node has lost log entries that it had acknowledged.
     - `lives`: the latest process of each member.
-    - `starts`: this node's recent starts.
+    - `starts`: the boot number and the random run id of each recent start of this node.
     - `accepted`: hashes of the hardware that an operator has approved for this node.
     """
 
@@ -61,7 +61,7 @@ class MemberProcesses:
         return tuple(self._known[node_id] for node_id in sorted(self._known))
 
     def restore(self, lives: Sequence[KnownProcess]) -> None:
-        """Load the processes that were saved before the restart."""
+        """Restore the record of each member's latest process, as saved before this node restarted."""
         self._known = {instance.node_id: instance for instance in lives[:MEMBERS_MAX]}
 
     def is_last(self, seen: PeerSeen) -> bool:
@@ -80,8 +80,8 @@ class MemberProcesses:
             return None
         return Refusal(
             FORGOTTEN,
-            f"it reports boot {instance.boot}, which does not follow its last known boot, {known.boot}: an "
-            "old copy of its card was restored, so the node has lost entries that it acknowledged",
+            f"the node reports boot number {instance.boot}, which does not follow its last known number, "
+            f"{known.boot}: an old copy of its card was restored, so it has lost entries that it acknowledged",
             known.boot,
         )
 
@@ -100,7 +100,10 @@ class MemberProcesses:
         return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.life)
 
     def keep(self, node_id: str, incarnation: bytes, instance: ProcessInstance) -> bool:
-        """Record a member's process, and return whether the record changed. Missing hardware digests erase nothing."""
+        """Record a member's process, and return whether the record changed.
+
+        If the process reports no hardware digests, the member's previous digests are kept.
+        """
         before, hardware = self._known.get(node_id), instance.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:
             hardware = before.hardware
@@ -123,7 +126,7 @@ def load_record(data_dir: Path) -> StartsRecord:
             raise ValueError("it is too large")
         record = msgspec.json.decode(path.read_bytes(), type=StartsRecord)
         if record.format != _FORMAT:
-            raise ValueError(f"it has format {record.format}, but this release reads {_FORMAT}")
+            raise ValueError(f"the file has format {record.format}, but this release reads format {_FORMAT}")
     except FileNotFoundError:
         return StartsRecord()
     except (OSError, ValueError, RecursionError) as error:

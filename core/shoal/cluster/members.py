@@ -46,7 +46,10 @@ _log = logging.getLogger("shoal.cluster")
 
 
 class Membership:
-    """The cluster's members and the other discovered nodes. `place` holds this node's own addresses."""
+    """Tracks the cluster's members and the other discovered nodes.
+
+    The attribute `place` contains this node's own addresses.
+    """
 
     def __init__(
         self,
@@ -94,7 +97,7 @@ class Membership:
         return self._driver.core.configuration
 
     def find(self, node_id: str) -> Member | None:
-        """Return the member with this node id, even if the node now has a different data directory."""
+        """Return the member with this node id, or None. Unlike `is_member`, this ignores the data directory id."""
         return next((m for m in self.configuration.members if m.node_id == node_id), None)
 
     def is_member(self, node_id: str, incarnation: bytes) -> bool:
@@ -113,7 +116,10 @@ class Membership:
         return member is not None and not holds_key(member, key_hash)
 
     def _known(self) -> list[Member]:
-        """Return the members of the latest and the committed configuration, which includes any being removed."""
+        """Return the members of both the latest and the committed configuration.
+
+        A member is thus included until its removal is committed.
+        """
         log = self._driver.core.log
         return [*log.configuration.members, *log.committed_configuration.members]
 
@@ -150,7 +156,8 @@ class Membership:
     def on_hello(self, seen: PeerSeen) -> bool:
         """Record a node that has connected. Return False if its key is retired or too many nodes are known.
 
-        A retired key is accepted if no other node uses the node id, so that a removed node can be added again.
+        A key is retired when it is replaced or its member is removed. A retired key is still accepted if no other node
+        uses the node id, so that a removed node can be added again.
         """
         node_id = seen.hello.node_id
         if is_retired(self.configuration, seen.key_hash) and self._has_better_key(node_id):
@@ -167,7 +174,7 @@ class Membership:
         return True
 
     def _has_better_key(self, node_id: str) -> bool:
-        """Return whether `node_id` belongs to a member, or to a discovered node whose key has not been retired."""
+        """Return whether `node_id` is in use by a member, or by a discovered node with a key that is not retired."""
         seen = self.discovered.get(node_id)
         return self.find(node_id) is not None or (
             seen is not None and not is_retired(self.configuration, seen.key_hash)
@@ -189,7 +196,8 @@ class Membership:
         """Forget removed members, and non-members that have made no contact for `SILENT_MS`."""
         known = {member.node_id for member in self._known()}
         gone = self._former_members - known
-        # Skip this during bootstrap, when each node sends only one hello and would seem to have gone.
+        # Forget silent non-members, except during bootstrap. A bootstrapping node sends its hello message only once, so
+        # it would wrongly appear to be silent.
         if known:
             now_ms = self._now_ms()
             non_members = {seen.hello.node_id for seen in self.non_members()}
@@ -204,14 +212,20 @@ class Membership:
         self._former_members = known
 
     def where(self) -> Mapping[str, tuple[str, ...]]:
-        """Map each node to stay connected to (the other members, or else the discovered nodes) to its addresses."""
+        """Map each node that this node should stay connected to, by id, to that node's addresses.
+
+        These nodes are the other members or, while no members are known, all discovered nodes.
+        """
         known = self._known()
         if not known:
             return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
     def _addresses_of(self, member: Member) -> tuple[str, ...]:
-        """Return a member's addresses in dialling order: the last that worked, then announced, then configured."""
+        """Return a member's addresses in the order in which to try them.
+
+        The address that last worked comes first, then those that the member announced, then those in the configuration.
+        """
         seen = self.discovered.get(member.node_id)
         now = (
             seen.addresses_to_try if seen is not None and seen.hello.incarnation == member.incarnation else ()
@@ -282,7 +296,11 @@ class Membership:
         return seen.hello.feature_level if seen is not None and current else 0
 
     def _lacks(self, member: Member) -> int:
-        """Return how many committed entries a member lacks. Before its first ack, this exceeds `CAUGHT_UP_ENTRIES`."""
+        """Return how many committed entries a member lacks.
+
+        Until the member has acknowledged an entry, the result exceeds `CAUGHT_UP_ENTRIES`, so it never counts as caught
+        up.
+        """
         matched = self._driver.core.followers().get(member.node_id, (0, 0))[0]
         commit = self._driver.commit_index
         return commit - matched if matched > 0 else commit + CAUGHT_UP_ENTRIES + 1
@@ -296,7 +314,7 @@ class Membership:
             if seen is None or seen.hello.incarnation != member.incarnation:
                 return member
             key_hash, addresses, url = seen.key_hash, seen.hello.addresses, seen.hello.url
-        if is_retired(self.configuration, key_hash):  # a former leader has recorded a newer key already
+        if is_retired(self.configuration, key_hash):  # never replace a newer key with a retired one
             return member
         return msgspec.structs.replace(member, key_hash=key_hash, addresses=addresses, url=url)
 
@@ -358,7 +376,7 @@ class Membership:
                     if address is not None:
                         self._probe([address])
                     self._hello_received.clear()
-                    with suppress(TimeoutError):  # `_probe` skips an address that it has just tried
+                    with suppress(TimeoutError):  # on timeout, loop and probe the address again
                         await asyncio.wait_for(self._hello_received.wait(), RETRY_S)
         except TimeoutError:
             candidates = ", ".join(seen.hello.node_id for seen in self.non_members()) or "none"
@@ -374,7 +392,7 @@ class Membership:
         return found
 
     async def _rediscover(self, seen: PeerSeen) -> PeerSeen:
-        """Wait for a new hello message from a node, because its data may have been wiped since the last one."""
+        """Wait for a fresh hello message from a node, which may have been wiped since it sent `seen`."""
         node_id = seen.hello.node_id
         self.discovered.pop(node_id, None)
         try:

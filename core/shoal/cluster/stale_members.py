@@ -1,7 +1,8 @@
 """Detects members that start from an old copy of their data, and members that have moved to different hardware.
 
-A member that starts from an old copy of its SD card has lost acknowledged entries and votes. Its peers detect this (see
-`member_starts`). The member then neither votes nor counts towards a quorum, and is a learner until it has caught up.
+A member that starts from an old copy of its SD card has forgotten entries that it acknowledged and votes that it cast.
+Its peers detect this (see `member_starts`). The member then neither votes nor counts towards a quorum, and is a learner
+until it has caught up.
 
 A member on different hardware waits until an operator accepts the move on any node. This needs no leader, because the
 member itself announces the acceptance whenever it connects to a peer.
@@ -48,12 +49,16 @@ from shoal.storage.disk.workers import run_job
 from shoal.system.hardware import digests
 
 GRACE_S: Final = 1.0
-"""After starting, a member does not vote for this long, unless all other voters accept its hello sooner.
+"""How long a member abstains from voting after it starts.
 
-The delay gives any voter time to report that the member has started from an old copy of its data.
+The delay gives the other voters time to report that the member has started from an old copy of its data. It ends early
+once they have all accepted the member's connection.
 """
 ALIVE_TICKS: Final = 2
-"""If a process still sends messages this many ticks after its duplicate connected, both are considered alive."""
+"""The number of ticks that distinguishes a clone from a restart.
+
+When a second process connects with a member's identity, it is a clone if the first is still sending this much later.
+"""
 ACCEPT_S: Final = 10.0
 """How long `accept` waits for a member to learn that its move to different hardware was accepted."""
 POLL_S: Final = 0.05
@@ -85,7 +90,10 @@ class StaleMemberDetector:
         self._accepted: tuple[bytes, ...] = ()
         self._reported_by = ""
         self._later_boot: int | None = None
-        """The boot number from a peer's report that this node's data is an old copy. None once that is recorded."""
+        """The boot number that a peer sent when it reported that this node runs from an old copy of its data.
+
+        It is reset to None once the data loss has been saved to disk.
+        """
         self._logged_error = ""
         self.instance = ProcessInstance(node.dependencies.entropy(8))
 
@@ -106,7 +114,10 @@ class StaleMemberDetector:
         self.instance = msgspec.structs.replace(self.instance, boot=boot, starts=starts, forgot=forgot)
 
     def _check_hardware(self, serials: Sequence[str]) -> None:
-        """If this node has moved to different hardware and is not the only member, make it wait for an operator."""
+        """Make this node wait for an operator's approval if it has moved to different hardware.
+
+        The only member of a cluster never waits.
+        """
         own, self._accepted = self._driver.own, self._saved.accepted
         found = digests(serials, own.incarnation)
         self._update_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
@@ -125,7 +136,8 @@ class StaleMemberDetector:
     def objection(self, seen: PeerSeen) -> Refusal | None:
         """Return why a connecting member must be refused for now, or None if it may take part.
 
-        With only two voters, a member with outdated data is not refused: the other voter has every committed entry.
+        In a cluster of two voters, outdated data is no reason to refuse. Both voters acknowledged every committed
+        entry, so the other voter still has them all.
         """
         if not self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             return None
@@ -211,7 +223,10 @@ class StaleMemberDetector:
     # -- this node -------------------------------------------------------------------------------
 
     def refused(self, node_id: str, refusal: Refusal) -> None:
-        """Handle a peer's refusal of this node. A single member's report that this node lost entries is trusted."""
+        """Handle a peer's refusal of this node's connection.
+
+        If the peer reports that this node has lost entries, this node believes it without asking other members.
+        """
         if refusal.reason not in {FORGOTTEN, COPIED, MOVED} or not self._is_known(node_id):
             return
         if refusal.reason == MOVED:
@@ -286,7 +301,7 @@ class StaleMemberDetector:
         data_dir, helper = self._node.config.data_dir, self._node.helper
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
-        self._record_start(boot, (), forgot=True)  # earlier starts belong to the original SD card
+        self._record_start(boot, (), forgot=True)  # drop the start history, which came from the copied card
         await self._save(forgot=True)
         self._later_boot = None
         _log.error("%s", self.problem())
@@ -305,7 +320,10 @@ class StaleMemberDetector:
         self._transport.resend_hello()
 
     def _may_rejoin(self) -> bool:
-        """Return whether the data-loss flag may be cleared: this node is either a non-voter or the only voter."""
+        """Return whether the data-loss flag may be cleared.
+
+        This node must first have been demoted from voter, so that no quorum relies on it, unless it is the only voter.
+        """
         log, own_id = self._driver.core.log, self._members.own_id
         known = (log.configuration, log.committed_configuration)
         return self._driver.core.is_alone or all(own_id not in voters(each) for each in known)
@@ -333,7 +351,7 @@ class StaleMemberDetector:
     # -- time ------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Record the members' processes, and start any pending work. Called every second."""
+        """Record which process each member is running, and start any pending work. Called every second."""
         members = self._members
         for member in members.configuration.members:
             seen = members.discovered.get(member.node_id)
@@ -343,7 +361,7 @@ class StaleMemberDetector:
         if self._later_boot is not None:
             self._start(self._record_data_loss)
         elif self.instance.hardware.waits and self._driver.core.is_alone:
-            # `shoal cluster recover` has made this node the only member.
+            # After `shoal cluster recover`, this node is the only member, so its move needs no approval.
             self._start(self._accept_own)
         elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)

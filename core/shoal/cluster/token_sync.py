@@ -76,7 +76,7 @@ class TokenSync:
         self._woken.set()
 
     def lost(self, node_id: str) -> None:
-        """Arrange to resend the last announcement to a node, because a broken connection may have lost it."""
+        """Handle a broken connection to `node_id`: the last `TokensAt` may not have arrived, so send it again."""
         self._sent.pop(node_id, None)
 
     # -- this node's file -----------------------------------------------------------------------
@@ -104,13 +104,14 @@ class TokenSync:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
         level = self._node.driver.core.log.committed_configuration.feature_level
-        if level < SHARED_SINCE and not self._record.shared:  # the level may read too low just after startup
+        # While the log is replayed at startup, `level` may be too low, so also check `_record.shared`.
+        if level < SHARED_SINCE and not self._record.shared:
             await self._share(_remember)
             return
         shared = await self._agreed(self._record.index)
         waits_for, found = self._behind(shared.index), None
-        # Skip the merge if the cluster's tokens are older than the file: the log is still being replayed, or the leader
-        # has not sent the tokens yet.
+        # Skip the merge if the cluster's tokens are older than this node's `tokens.json`. That happens while the log is
+        # still being replayed, or until the leader has sent the tokens.
         if shared.index >= self._record.index:
             found = await self._share(lambda held, before: merge(held, before, shared, waits_for))
         self._announce(self._record, shared)
@@ -118,7 +119,7 @@ class TokenSync:
             await self._propose(found, shared)
 
     def _load(self) -> TokenRecord:
-        """Load the record of seen tokens, or create one if this data directory has none. Blocks. Raises ConfigError."""
+        """Load this node's `TokenRecord`, or create one if the data directory has none. Blocks. Raises ConfigError."""
         incarnation, data_dir = self._node.driver.own.incarnation.hex(), self._node.config.data_dir
         record = load_record(data_dir)
         if record is None or record.incarnation != incarnation:
@@ -138,7 +139,8 @@ class TokenSync:
     async def _agreed(self, index: int) -> SharedTokens:
         """Return the cluster's tokens. Raises NoLeader, Timeout.
 
-        If they changed after entry `index`, first catch up with the leader, because a later entry may revoke a token.
+        If the tokens changed after log entry `index`, first catch up with the leader, because a later entry may revoke
+        a token.
         """
         if self._stateless:
             return self._from_leader
@@ -184,9 +186,9 @@ class TokenSync:
         return tuple(sorted(node_id for node_id in self._others_ids() if node_id not in current))
 
     def _announce(self, record: TokenRecord, shared: SharedTokens) -> None:
-        """Tell the other members which log index this node's token file reflects.
+        """Tell the other members up to which log index this node's `tokens.json` is up to date.
 
-        The leader also sends the tokens to nodes that do not apply the log.
+        The leader also sends the tokens themselves to witnesses, which do not apply the log.
         """
         message = TokensAt(record.index, self._from_leader.index if self._stateless else None)
         for node_id in self._others_ids():
@@ -198,6 +200,9 @@ class TokenSync:
 
 
 def _remember(held: Sequence[Token] | None, before: TokenRecord) -> Shared:
-    """Record this node's token ids before tokens are shared, so that sharing cannot bring back a revoked token."""
+    """Record the ids of this node's tokens while the cluster's feature level is too low to share tokens.
+
+    Once sharing begins, these ids prevent another node from bringing back a token that was revoked here.
+    """
     seen = dict.fromkeys((*before.seen, *(token.id for token in held or ())))
     return Shared(None, msgspec.structs.replace(before, seen=tuple(seen)))

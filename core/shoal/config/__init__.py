@@ -120,7 +120,7 @@ _COUNT = whole(1, 1_000_000)
 _MODE = choice("single", "cluster")
 _LEVEL = choice("debug", "info", "warning", "error")
 _METHODS = several(choice("multicast", "mdns", "k8s", "static"))
-_HOSTS_DOC = "host names that a node without tokens accepts in addition to its machine's names"
+_HOSTS_DOC = "additional names allowed in the Host header when the node runs without access tokens"
 _ORIGINS_DOC = "origins of web pages that may call the node (CORS)"
 _TLS_DOC = "certificate for HTTPS in a cluster: http.tls_cert, or the one in tls_dir"
 _METHODS_DOC = "how nodes of a cluster find each other: multicast, mdns, k8s, static, or none"
@@ -173,7 +173,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "reader_pool_size",
         _POOL,
-        "concurrent reads per store; slow or large reads may use a third of these (at least three)",
+        "concurrent reads per store; slow or large reads are limited to a third of this, but no fewer than three",
     ),
     Key(
         "telemetry_handlers",
@@ -215,9 +215,9 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "limits.body_bytes",
         whole(1024, 2**30),
-        "maximum size of a request body; values above 512 MiB mean 512 MiB",
+        "maximum size of a request body; capped at 512 MiB",
     ),
-    Key("limits.event_bytes", whole(1, 2**30), "maximum size of an event; values above 512 MiB mean 512 MiB"),
+    Key("limits.event_bytes", whole(1, 2**30), "maximum size of an event; capped at 512 MiB"),
     Key("limits.events_per_append", _COUNT, "maximum number of events in an append"),
     Key("limits.page_events", _COUNT, "maximum number of events in a page"),
     Key("limits.page_bytes", whole(1024, 2**30), "maximum size of the events in a page"),
@@ -249,7 +249,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "discovery.device_port",
         whole(0, 65_535),
-        "UDP port at which microcontrollers find a node; 0 disables it",
+        "UDP port for discovery requests from microcontrollers; 0 disables it",
     ),
     Key("discovery.interval_ms", whole(100, _DAY_MS), "time between two beacons, and between two lookups"),
     Key(
@@ -406,7 +406,7 @@ def _check(config: Config) -> Config:
     if config.join_token_file is not None and not in_cluster:
         raise ConfigError("join_token_file", 'set mode to "cluster", or leave it out')
     if config.seeds and not in_cluster:
-        raise ConfigError("seeds", 'set mode to "cluster", or leave them out')
+        raise ConfigError("seeds", 'set mode to "cluster", or remove the seeds')
     if http.tls == "cluster" and config.tls_dir is None:
         raise ConfigError("http.tls", "set tls_dir, the directory of the node's keys")
     if (http.tls_cert is None) != (http.tls_key is None):

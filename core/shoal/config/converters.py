@@ -134,7 +134,10 @@ def choice(*choices: str) -> Converter:
 
 
 def several(item: Converter) -> Converter:
-    """Return a converter that applies `item` to a single value or to each list element. `none` means no elements."""
+    """Return a converter for lists, which converts each element with `item`.
+
+    A single value counts as a list of one element, and the string "none" as an empty list.
+    """
 
     def convert(value: Any) -> tuple[Any, ...]:
         values = list(value) if isinstance(value, list | tuple) else [value]

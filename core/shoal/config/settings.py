@@ -78,7 +78,7 @@ class DiscoveryConfig(msgspec.Struct, frozen=True):
     device_port: int = 4593
 
     def __repr__(self) -> str:
-        """Return a representation without the secret, because it may be logged."""
+        """Hide the secret, because the result may be logged."""
         hidden = None if self.secret is None else "***"
         return f"DiscoveryConfig({self.methods}, {self.multicast_addr}:{self.port}, secret={hidden})"
 

@@ -37,11 +37,14 @@ from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
 
 TURNS_FOR_MORE = 3
-"""How many event loop iterations to wait for new entries that can carry a commit index, before sending it alone."""
+"""How many event loop iterations a new commit index waits to be sent along with new entries.
+
+If no entries are proposed in that time, the commit index is sent in a message of its own.
+"""
 FULL_TRANSFER_INTERVAL_MS = 30_000
 """The minimum interval between leadership transfers due to a full disk, in case every node's disk is full."""
 RETRY_FULL_S = 1.0
-"""Pause before a write that failed on a full disk is tried again."""
+"""The delay before retrying a write that failed because the disk was full."""
 SAMPLES: Final = 64
 FACTOR: Final = 10
 FIRST_MS: Final = 1_000
@@ -135,7 +138,10 @@ class RaftDriver:
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
     ) -> None:
-        """Propose one entry, and call `done` with the outcome. Journal space is reserved first if necessary."""
+        """Propose one entry, and call `done` with the outcome.
+
+        If the entry does not fit into the current journal segment, disk space is reserved before the entry is proposed.
+        """
         if self._log.fits(len(payload)):
             self._propose(payload, done)
             return
@@ -184,7 +190,7 @@ class RaftDriver:
         self._schedule_processing()
 
     def unreachable(self, node_id: str) -> None:
-        """Report that a connection to a member broke, so that the last messages may have been lost."""
+        """Tell the Raft core that a connection to a member broke. Recent messages to the member may be lost."""
         self.core.unreachable(node_id, self._clock.monotonic_ms())
         self._schedule_processing()
 
@@ -338,7 +344,7 @@ class RaftDriver:
             self.changed()
 
     def _announce_commit(self, turns: int) -> None:
-        if turns:  # wait: callers may propose new entries, which would carry the commit index
+        if turns:  # delay the announcement, because new entries would carry the commit index anyway
             self._loop.call_soon(self._announce_commit, turns - 1)
             return
         self._announcing = False
@@ -389,7 +395,8 @@ class RaftDriver:
         self._process_ready()
 
     def _persist_again(self, core: RaftNode, ready: Ready) -> None:
-        if self._is_replacing_core:  # old entries must not be written after the new configuration
+        # wait: this write must not follow the configuration that `become_sole_voter` writes
+        if self._is_replacing_core:
             self._loop.call_later(RETRY_FULL_S, self._persist_again, core, ready)
         elif not self._stopped and core is self.core:
             self._worker.submit(partial(self._writer.persist, ready), partial(self._persisted, core, ready))

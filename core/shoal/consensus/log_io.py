@@ -58,7 +58,10 @@ def require_only_member(own_id: str, configuration: Configuration, data_dir: Pat
 
 
 def begin_log(log: Log, members: Sequence[Member]) -> bool:
-    """Write the first configuration unless a leader has already sent entries. Return True if it was written. Blocks."""
+    """Write the first configuration if the log is empty, and return whether it was written. Blocks.
+
+    The log is not empty if a leader has already sent entries.
+    """
     if log.last_index == 0:
         write_first_configuration(log, members)
         return True
@@ -90,7 +93,10 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
 
 
 class LogWriter:
-    """Writes entries, term and vote on the journal's thread. `give_reserve` frees the emergency disk space."""
+    """Writes entries, term and vote on the journal's thread.
+
+    The callback `give_reserve` releases the disk space that was set aside for when the disk is full.
+    """
 
     def __init__(self, log: Log, give_reserve: Callable[[], None]) -> None:
         self._log = log
@@ -131,8 +137,9 @@ class LogReader:
 
     `read` runs on the journal's thread, and `release_if_idle` on the event loop.
 
-    To avoid rescanning a segment, each read continues the previous read's iterator, which may yield entries that have
-    since been overwritten. The Raft core detects stale entries by their terms, and requests them again.
+    Each read resumes the previous read's iterator, to avoid rescanning a segment. That iterator may yield entries that
+    have since been overwritten. This is safe: the Raft core detects such entries by their terms, and requests them
+    again.
     """
 
     def __init__(self, log: Log) -> None:

@@ -65,7 +65,10 @@ class ReadRequests:
         self._last_id = 0
 
     def add(self, *, confirmed: bool) -> asyncio.Future[int]:
-        """Add a read to the next request. The future resolves to the read index, or to -1 if no leader can respond."""
+        """Add a read to the batch that is sent next.
+
+        The returned future resolves to the read index, or to -1 if no leader can respond.
+        """
         future: asyncio.Future[int] = self._loop.create_future()
         gathering = self._gathering.setdefault(confirmed, [])
         if not gathering:
@@ -84,6 +87,6 @@ class ReadRequests:
             resolve(future, index)
 
     def fail_all(self) -> None:
-        """Complete all requests in flight with -1."""
+        """Fail all reads in flight, by resolving them to -1 (no leader can respond)."""
         for read_id in list(self._asked):
             self.complete(read_id, -1)

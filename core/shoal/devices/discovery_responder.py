@@ -29,7 +29,10 @@ _log = logging.getLogger("shoal.devices")
 
 
 class Responder:
-    """Responds to probes while `run` is active, with one of the node's `urls` (IPv4 if possible, for devices)."""
+    """Responds to the discovery probes of devices with one of the node's `urls`, while `run` is active.
+
+    An IPv4 URL is preferred.
+    """
 
     def __init__(self, registry: Registry, config: Config, urls: Sequence[str]) -> None:
         self._registry = registry
@@ -96,7 +99,9 @@ class Responder:
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:  # the group was already joined
                     _log.warning(
-                        "multicast probes of microcontrollers cannot be received at %s: %s", address, error
+                        "cannot receive multicast discovery requests from microcontrollers at %s: %s",
+                        address,
+                        error,
                     )
 
     def _open(self, address: str) -> None:

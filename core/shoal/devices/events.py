@@ -21,7 +21,10 @@ _encode: Final = msgspec.json.encode
 
 
 class Source(NamedTuple):
-    """The origin of records. `streams` has patterns for the streams that the device may write besides its own."""
+    """The device, log and request from which records came.
+
+    The device may write to `own_stream`, and to any stream that matches a pattern in `streams`.
+    """
 
     device: str
     streams: Sequence[str]
@@ -120,8 +123,8 @@ def writes_of(
 ) -> list[TimedWrite]:
     """Group the drafts into writes, keeping the order of the device's log.
 
-    An event's id is derived from its record, except in the streams in `taken_in`, where the derived ids are already in
-    use. There, each event gets a new id and keeps the derived id in its metadata.
+    An event's id is normally derived from its log record. `taken_in` lists the streams in which such derived ids are
+    already taken. An event for one of these streams gets a new id, and keeps the derived id in its metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:

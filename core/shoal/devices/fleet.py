@@ -27,7 +27,7 @@ Action = Literal["hello", "events", "file"]
 
 
 class FleetNode(Protocol):
-    """What devices need from a node."""
+    """The interface of a node that `Fleet` uses."""
 
     @property
     def clock(self) -> Clock: ...
@@ -100,7 +100,7 @@ class Fleet:
             why = (
                 "the node has no key for the device"
                 if device.keys is None
-                else "wrong MAC, so the keys differ"
+                else "wrong MAC: the device does not use its registered key"
             )
             self._contacts[name].error = f"a request from {address} was refused: {why}"
         raise Unauthorized("the device is not registered with this key (`shoal mp provision` registers one)")

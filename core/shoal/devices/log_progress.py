@@ -40,7 +40,7 @@ class Notice(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The new records of a batch, the notices about them, and the high-water marks to save with them."""
+    """The data to save for a batch: its new records, reports such as `device.gap`, and the high-water marks."""
 
     records: list[Record]
     notices: list[Notice]
@@ -66,7 +66,7 @@ def _continued(marks: Marks, batch: Batch) -> int:
 
 
 def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: int) -> Progress | None:
-    """Return the batch's new records, with the resulting notices and high-water marks.
+    """Return the batch's new records, any reports such as `device.gap`, and the updated high-water marks.
 
     Returns None if no record is new, or if the batch conflicts with the stored records.
     """

@@ -49,8 +49,8 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
     # This loop terminates: each retry is caused by one stream, and no stream fails twice for the same reason.
     while True:
         drafts = await _drafts(store, source, progress)
-        # Event ids that are already in use suggest that this log was stored before, and that its high-water mark was
-        # evicted. In that case, also search this log for duplicates.
+        # If event ids were already in use (`taken_in`), records of the current log were probably stored before its
+        # high-water mark was evicted. Then check for duplicates from the current log as well as from earlier logs.
         drafts = await _not_stored(store, source, drafts, [mark, *earlier] if taken_in else earlier)
         writes = writes_of(drafts, source, taken_in, lambda: ids.take(1)[0])
         try:

@@ -69,7 +69,11 @@ _decode_keys: Final[Callable[[bytes], Keys | None]] = msgspec.json.Decoder(Keys 
 
 
 class Registered(NamedTuple):
-    """The decoded registry. Devices in `damaged` have a corrupt entry and no key. Any damage makes `whole` false."""
+    """The decoded registry.
+
+    `damaged` names the devices whose entries are corrupt; these devices have no key. `whole` is true if no part of the
+    registry is damaged.
+    """
 
     devices: Mapping[str, Device]
     damaged: frozenset[str]
@@ -88,7 +92,7 @@ class Registered(NamedTuple):
 
 
 def signing_key(device: Device | None, signed: wire.Signed) -> bytes | None:
-    """Return the device's key that produced the MAC of `signed`, or None if no key matches."""
+    """Return the key with which `device` signed the message, or None if none of its keys matches the MAC."""
     if device is None or device.keys is None:
         # Compute a MAC anyway, so that rejecting an unknown name takes about as long as rejecting a wrong key.
         signed.is_by(_NO_KEY)

@@ -1,4 +1,7 @@
-"""The application releases that are offered to devices, one per target. Only devices can verify the signatures."""
+"""Stores the application releases that are offered to devices.
+
+Each device is registered with a target, and each target has one release. Only devices can verify a release's signature.
+"""
 
 from __future__ import annotations
 
@@ -83,7 +86,10 @@ def checked_version(target: str, release: SignedRelease) -> int:
 
 
 class Releases:
-    """Stores one document per release, and one that lists the targets. All methods may raise Unavailable."""
+    """The releases, kept in the store as one document each, plus a document that lists their targets.
+
+    All methods may raise Unavailable.
+    """
 
     def __init__(self, store: Callable[[], LocalStore]) -> None:
         self._store = store

@@ -132,7 +132,7 @@ def decode_payload(payload: bytes) -> Payload:
     """Decode the event in a record without validating the event's data."""
     data_format, quality, clock, time_ms, type_bytes, stream_bytes = _unpack(_PAYLOAD, payload, "the record")
     if data_format not in {JSON_FORMAT, CBOR_FORMAT} or quality >= len(QUALITIES):
-        raise InvalidRequest(f"the format {data_format} or the time quality {quality} is unknown")
+        raise InvalidRequest(f"the record's format ({data_format}) or time quality ({quality}) is unknown")
     stream_at = _PAYLOAD.size + type_bytes
     data_at = stream_at + stream_bytes
     if data_at > len(payload):

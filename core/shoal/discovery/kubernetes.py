@@ -22,7 +22,7 @@ async def resolve_by_loop(host: str, port: int) -> list[tuple[Any, ...]]:
 
 
 class K8s:
-    """Queries the DNS in each round. Results are valid for `expire_ms`, so that a brief outage loses no peers."""
+    """Finds peers by polling the DNS. Results are kept for `expire_ms`, so a brief DNS outage loses no peers."""
 
     name = "k8s"
 

@@ -29,7 +29,10 @@ _log: Final = logging.getLogger("shoal.discovery")
 
 
 class Mdns:
-    """Announces the beacon that `own` returns, if any, and calls `on_peer` for each new or changed peer."""
+    """Announces this node by mDNS, and calls `on_peer` for each new or changed peer.
+
+    The callback `own` returns the beacon to announce, or None to announce nothing.
+    """
 
     name = "mdns"
 

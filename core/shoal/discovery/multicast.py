@@ -1,7 +1,8 @@
-"""The UDP socket for beacons. It listens on all network interfaces and sends one datagram per interface per round.
+"""The UDP socket that sends and receives beacons on all network interfaces.
 
-One socket can join a group on only about twenty interfaces (igmp_max_memberships), so extra sockets join on the rest.
-The main socket still receives all beacons, because Linux delivers the traffic of groups that any socket has joined.
+One socket can join a multicast group on only about twenty interfaces (igmp_max_memberships), so extra sockets are
+opened for any further interfaces. The main socket still receives all beacons, because Linux delivers the traffic of
+groups that any socket has joined.
 """
 
 from __future__ import annotations
@@ -22,7 +23,11 @@ _log = logging.getLogger("shoal.discovery")
 
 
 class Multicast:
-    """Multicasts the result of `next_beacon` unless it is None, and calls `on_datagram(data, host)` on receipt."""
+    """Sends and receives beacons by multicast.
+
+    `next_beacon` returns the datagram to send, or None to send nothing. `on_datagram(data, host)` is called for each
+    datagram that is received.
+    """
 
     name = "multicast"
 

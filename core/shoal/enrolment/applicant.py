@@ -1,7 +1,8 @@
 """The client side of enrolment, in which a node with a join token obtains its certificate.
 
-The token contains the fingerprint of the cluster's certificate authority. The server must present that authority's
-signature of its TLS key. An ordinary member's certificate is not enough, so a member cannot be a man in the middle.
+The token contains the fingerprint of the cluster's certificate authority (CA). The server must prove that the CA has
+signed the server's TLS key for enrolment. An ordinary member's certificate is no such proof, so a member cannot act as
+a man in the middle.
 """
 
 from __future__ import annotations

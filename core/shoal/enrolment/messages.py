@@ -31,7 +31,10 @@ T = TypeVar("T")
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
-    """The signer's opening message. `voucher` is the authority's signature of the bytes that `offered()` returns."""
+    """The signer's opening message.
+
+    `voucher` is the certificate authority's signature of the signer's TLS key hash and of `ca_pem` (see `offered`).
+    """
 
     version: int
     ca_pem: bytes

@@ -30,7 +30,7 @@ from shoal.security.authority import CA_KEY_FILE, Authorities, load_authority
 from shoal.security.certificates import CertificateError, request_key_hash, sign, vouch
 
 AGE_S: Final = 60
-"""The interval at which the tokens' remaining lifetime is reduced, and the amount deducted each time."""
+"""Every `AGE_S` seconds, this many seconds are deducted from the remaining lifetime of each join token."""
 AT_ONCE_MAX: Final = 8
 AT_ONCE_PER_HOST_MAX: Final = 2
 FAILED_PER_HOST_MAX: Final = 5

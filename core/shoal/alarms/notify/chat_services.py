@@ -1,6 +1,7 @@
 """Builds webhook requests. A chat service is recognised by its URL, and is sent a body that it can display.
 
-If only the URL's path identifies the service, the guess may be wrong, so the standard fields are sent as well.
+Some services are recognised by the URL's path alone, which may be a false match. Their bodies therefore also contain
+the fields of a generic webhook.
 """
 
 from __future__ import annotations
@@ -52,18 +53,19 @@ def compose(url: str, notification: Notification) -> Post:
     if _TELEGRAM_PATH.fullmatch(parts.path):
         fields |= {"text": text, "entities": _inert_words(text), "disable_web_page_preview": True}
         return Post(url, fields, hint="check ?chat_id=, and send the bot a message first")
-    if host == "chat.googleapis.com":  # Google Chat refuses unknown fields, and cannot escape <users/all>
+    if host == "chat.googleapis.com":  # Google Chat refuses unknown fields, and has no escape for mentions
         return Post(url, {"text": text.replace("<", "<\N{ZERO WIDTH SPACE}")})
     query = parse_qs(parts.query)
     if host.startswith("ntfy.") and not _NTFY_OWN_FORMAT & query.keys():
         return Post(url, fields | {"text": text}, {"X-Template": "yes", "X-Message": "{{.text}}"})
-    if query.get("m") == ["{{.text}}"]:  # ntfy refuses a message of more than 4,096 bytes
+    # An ntfy template: send the shortened text, as ntfy allows 4,096 bytes.
+    if query.get("m") == ["{{.text}}"]:
         fields["text"] = text
     return Post(url, fields)
 
 
 def _shorten(text: str) -> str:
-    """Shorten a long text by removing its middle. The start names the alarm, and the end contains the value."""
+    """Shorten a long text by removing its middle, which keeps the alarm's name and the observed value."""
     half = (MAX_CHARACTERS - 1) // 2
     return text if len(text) <= MAX_CHARACTERS else f"{text[:half]}…{text[-half:]}"
 

@@ -27,12 +27,12 @@ QUIT_S: Final = 1.0
 _CLOSING: Final = 421
 _FULL_NAME: Final = re.compile(r"([a-z0-9]([a-z0-9-]*[a-z0-9])?\.)+(?!(local|localdomain|lan)$)[a-z]{2,}")
 _CAUSES: Final = {
-    rb"helo|ehlo|greeting": "it does not accept the board's greeting",
-    rb"starttls": "it requires TLS",
-    rb"authenticat|relay": "it requires a login, or does not relay for this board",
-    rb"client host": "it does not accept mail from the board's address",
-    rb"sender": "it does not accept the address in from=",
-    rb"gr[ea]ylist": "it delays mail from new senders",
+    rb"helo|ehlo|greeting": "the server does not accept the board's greeting",
+    rb"starttls": "the server requires TLS",
+    rb"authenticat|relay": "the server requires a login, or does not relay for this board",
+    rb"client host": "the server does not accept mail from the board's address",
+    rb"sender": "the server does not accept the address in from=",
+    rb"gr[ea]ylist": "the server delays mail from new senders",
     rb"quota|mailbox (is )?full": "the mailbox is full",
 }
 """Maps patterns in the text of an SMTP error to explanations. The text itself may be secret, and is never shown.

@@ -109,12 +109,15 @@ class _TargetQueue:
         pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MOST_S)
         if outcome.status == "failed":
             await sleep(max(pause_s, outcome.retry_after_s))
-        else:  # the target is reachable, so stop pausing as soon as a new notice is queued
+        else:  # the target is reachable, so a newly queued notice ends the pause early
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.woken.wait(), pause_s)
 
     async def _deliver_waiting(self) -> Outcome:
-        """Send the oldest queued notice, then each notice that is still untried. Return the outcome to display."""
+        """Send the oldest queued notice, and every notice that has never been sent before.
+
+        Return the outcome that the alarm shows as this target's delivery status.
+        """
         notices = self._waiting()
         self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
         try:
@@ -151,7 +154,10 @@ class _TargetQueue:
             timer.cancel()
 
     def _remove_finished(self) -> str | None:
-        """Dequeue the oldest notices that need no retry. Return an error if one was skipped or a recipient refused."""
+        """Remove the notices that need no retry from the head of the queue.
+
+        Return an error message if a notice was dropped undelivered, or if the mail server refused a recipient.
+        """
         loss = None
         for notice in self._waiting():
             outcome = self._outcomes.get(notice.id)

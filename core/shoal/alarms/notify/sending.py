@@ -31,7 +31,7 @@ async def send(url: str, notification: Notification) -> str | None:
 
 
 async def deliver(url: str, notification: Notification, reached: frozenset[str]) -> Outcome:
-    """Try to deliver once, with the protocol's full timeouts. Mail recipients in `reached` are skipped."""
+    """Make one delivery attempt, with the protocol's normal timeouts. Skip the mail recipients in `reached`."""
     return await _try(url, notification, reached, Attempt())
 
 

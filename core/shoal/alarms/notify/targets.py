@@ -11,7 +11,7 @@ HIDDEN: Final = "***"
 _PORTS: Final = {"http": 80, "https": 443, "mqtt": 1883, "mqtts": 8883, "smtp": 25, "smtps": 465}
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9_+'-]+(\.[A-Za-z0-9_+'-]+)*@[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*")
 _HOST: Final = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}\.?|[0-9a-f:.]*:[0-9a-f:.]*", re.ASCII)
-_ESCAPE: Final = "write / ? # @ in a password as %2F %3F %23 %40"
+_ESCAPE: Final = "in a password, write / as %2F, ? as %3F, # as %23 and @ as %40"
 
 
 class Server(NamedTuple):

@@ -29,7 +29,7 @@ _HINTS: Final = {
     405: "the URL does not accept POST",
     410: "the webhook or its channel was removed",
     413: "the notification is too large",
-    429: "its rate limit is reached",
+    429: "the server's rate limit was reached",
 }
 
 
@@ -85,7 +85,7 @@ def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:
 
 
 def _redirect_hint(url: str, location: str) -> str:
-    """Return advice on how to avoid a redirect. `location` is not quoted, because it may contain the API key."""
+    """Return advice on how to avoid a redirect. The advice omits `location`, which may contain an API key."""
     try:
         old, new = urlsplit(url), urlsplit(urljoin(url, location))
     except ValueError:
