@@ -21,6 +21,9 @@ METADATA: Final = 8
 METADATA_TYPE: Final = 9
 TAGS: Final = 10
 CLOCK_US: Final = 11
-"""When the event happened according to the clocks of the nodes."""
+"""The row index of the event's time according to the clocks of the nodes."""
 OCCURRED_US: Final = 12
-"""When the event happened according to its sender, or None. If set, users see it instead of `CLOCK_US`."""
+"""The row index of the event's time according to its sender.
+
+That field may be None. If it is set, users see it instead of the `CLOCK_US` field.
+"""

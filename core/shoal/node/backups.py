@@ -24,7 +24,7 @@ from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
 
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024
-"""Up to this size, the data other than events is kept in memory instead of a temporary file."""
+"""The size up to which a backup buffers its non-event data in memory. Larger data goes to a temporary file."""
 
 
 class Backups:
@@ -37,8 +37,8 @@ class Backups:
     async def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a backup file.
 
-        For an incremental backup, `since` is the `encode_since` value of the previous file. Raises InvalidRequest,
-        TooBusy and Unavailable before the first part.
+        For an incremental backup, `since` says where the previous backup ended, as encoded by `encode_since`. Raises
+        InvalidRequest, TooBusy and Unavailable before the first part.
         """
         self._node.journal_only.require_stores()
         before = None if since is None else decode_since(since)
@@ -69,8 +69,8 @@ class Backups:
         opened.callback(exporter.close)
         head = self._head(before)
         cursor = None if before is None else encode_cursor(before.stores)
-        # Commit first: the events in the database can then be read in many small transactions. `begin` runs on the
-        # writer's thread, so that no store can be dropped meanwhile.
+        # `hold` commits first, so that the events can be read in many small transactions. It then runs `begin` on the
+        # writer's thread, so that no store can be dropped while `begin` runs.
         await _uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
             _require_continued(exporter.manifest, before)

@@ -19,7 +19,10 @@ from shoal.system.durable import write_durably
 
 CLOCK_FILE: Final = "steady-clock.json"
 FIRST_SAVE_MS: Final = 60_000
-"""The first interval between saves, short so that a short-lived process saves too. It doubles up to an hour."""
+"""The first interval between saves of the clock state. The interval then doubles, up to an hour.
+
+It starts short so that even a short-lived process saves its state.
+"""
 
 _log: Final = logging.getLogger("shoal.clock")
 

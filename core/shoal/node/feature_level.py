@@ -1,4 +1,7 @@
-"""Raises the feature level of a Raft group, and chooses that of a new group. See shoal.model.machine.feature_levels."""
+"""Raises the feature level of a Raft group, and chooses the initial level of a new group.
+
+See shoal.model.machine.feature_levels.
+"""
 
 from __future__ import annotations
 
@@ -44,13 +47,15 @@ class FeatureLevel:
     async def confirm(self, level: int) -> None:
         """Raise the feature level to `level`, if necessary. Earlier releases can then no longer open the data.
 
-        Raises InvalidRequest unless `level` is the latest, Unavailable while a member lacks it, NoLeader and Timeout.
+        Raises InvalidRequest if `level` is not the latest level, and Unavailable until every member is known to support
+        that level. Also raises NoLeader and Timeout.
         """
         self._changes.require_leader()
         status = self.status()
         if level != status.latest:
             raise InvalidRequest(
-                f"this release can confirm only feature level {status.latest}", pointer="level"
+                f"only this release's latest feature level can be confirmed: level {status.latest}",
+                pointer="level",
             )
         if status.confirmed == level:
             return
@@ -63,9 +68,10 @@ class FeatureLevel:
         await self._changes.make(lambda before: with_level(before, status.latest))
 
     async def begin(self) -> None:
-        """Give a group that has never had a store a random history id, and the latest level that all members support.
+        """Initialise a new Raft group, which has never had a store. Raises NoLeader, Unavailable, Timeout.
 
-        A member that has not connected is assumed to run this release. Raises NoLeader, Unavailable, Timeout.
+        The group gets a random id for its timeline of events, and the latest feature level that all members support. A
+        member that has not connected is assumed to run this release.
         """
         understood = min([LATEST_LEVEL, *filter(None, self.others().values())])
         level = max(self._configuration().feature_level, understood)

@@ -1,7 +1,8 @@
 """A node with a journal and no databases: a witness, or a node whose databases are being copied from the leader.
 
-A witness keeps only the entries that a full member may still lack. At `storage.witness_bytes`, it refuses new entries
-but still votes. It never drops entries to make room, because it may have the last copy of acknowledged events.
+A witness keeps only the entries that a member with databases may still lack. When its journal reaches
+`storage.witness_bytes`, the witness refuses new entries but still votes. It never drops entries to make room, because
+it may have the last copy of acknowledged events.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ _log = logging.getLogger("shoal.cluster")
 
 
 class JournalOnly:
-    """Passes committed entries from the driver to the sequencer, but only on a node that has databases."""
+    """Handles the case in which this node has only a journal and no databases.
+
+    Committed entries are passed from the Raft driver to the sequencer only while the node has databases.
+    """
 
     def __init__(
         self,
@@ -88,12 +92,15 @@ class JournalOnly:
             self._sequencer.take(entries)
 
     def _accepts(self, message: Message) -> bool:
-        """Return whether a leader's message fits in memory or, on a witness, in the journal. If not, it is dropped."""
+        """Return whether this node has room for the entries in `message`. The caller drops a message that does not fit.
+
+        A witness needs room in its journal. Any other node needs room in its in-memory queue of committed entries.
+        """
         if not isinstance(message, Append):
             return True
         if not self._driver.core.is_witness:
             return not (message.entries and self._sequencer.committed_entries.is_full)
-        self._retention.shorten()  # the full members may have caught up by now
+        self._retention.shorten()  # the other members may have caught up, which frees segments
         size = sum(len(entry.data) for entry in message.entries)
         last = self._journal.segment_count >= self._segments_max
         full = last and (self.full or not self._journal.fits(size, len(message.entries)))
@@ -104,5 +111,6 @@ class JournalOnly:
                 "%s",
                 self.status or "the witness has free space again",
             )
-        # Even a full witness accepts Raft's own small entries, because a new leader cannot serve until they commit.
+        # Even with a full journal, accept no-op and configuration entries, which are small. A new leader cannot serve
+        # until they commit.
         return not (full and any(entry.kind == NORMAL for entry in message.entries))

@@ -12,7 +12,10 @@ from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.journal import Journal
 
 SEGMENTS_KEPT = 8
-"""The most segments that are kept for lagging members. A member that lacks more gets a copy of the databases."""
+"""The maximum number of segments kept for lagging members.
+
+A member that is further behind receives a copy of the databases instead.
+"""
 
 
 class JournalRetention:

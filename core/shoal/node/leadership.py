@@ -127,9 +127,10 @@ class RaftLeadership:
             task.cancel()
 
     async def _make_wanted(self, stores: Stores) -> None:
-        """Create the missing configured stores, even beyond the limit on stores.
+        """Create the configured stores that are missing, even if that exceeds the limit on the number of stores.
 
-        Failures are retried while this node is the leader, except that they abort the startup of a standalone node.
+        A failure during the startup of a standalone node aborts the startup. Any other failure is retried for as long
+        as this node is the leader.
         """
         while self.serves:
             try:

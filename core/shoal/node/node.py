@@ -256,7 +256,10 @@ class Node:
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """Initialise a group that has never had a store. Any other keeps its feature level, to allow a downgrade."""
+        """Initialise the Raft group if it has never had a store.
+
+        An existing group keeps its feature level, so that its nodes can still be downgraded.
+        """
         if self._engine.is_new:
             await self.feature_level.begin()
 
@@ -323,7 +326,10 @@ class Node:
     # -- copies of the databases between nodes ---------------------------------------------------
 
     def make_exporter(self, *, anonymous: bool = False) -> Exporter:
-        """Return an exporter that copies the databases once, to another node or, if `anonymous`, to a backup."""
+        """Return an exporter for one copy of the databases.
+
+        Backups set `anonymous`, which leaves the identity of the cluster and its members out of the copy.
+        """
         return Exporter(self._engine, anonymous=anonymous)
 
     def make_importer(self) -> Importer:
@@ -553,7 +559,10 @@ async def start_raft(
 async def verify_stores(
     names: Sequence[str], engine: Engine, dependencies: Dependencies, progress: Callable[[str, int], None]
 ) -> Verification:
-    """Verify the committed data of the named stores on a separate thread. An exception from `progress` aborts it."""
+    """Verify the committed data of the named stores on a separate thread.
+
+    If `progress` raises an exception, the verification is aborted.
+    """
     found = Verification()
     abandoned = threading.Event()
 

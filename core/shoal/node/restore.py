@@ -91,7 +91,10 @@ def _fill(
 
 
 def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None], *, last: bool) -> None:
-    """Import one backup of a chain. All but the last contribute only events, since the last has all other data."""
+    """Import one file of a sequence of full and incremental backups.
+
+    Only events are imported from the earlier files, because the last file contains all the other data.
+    """
     for chunk in backup.chunks():
         importer.feed(chunk, events_only=not last)
         progress(len(chunk))

@@ -39,7 +39,7 @@ _log = logging.getLogger("shoal.clock")
 
 
 class _TimeReport(NamedTuple):
-    """The latest time report from another node. The reported time is an offset from this node's monotonic clock."""
+    """The latest time report from another node. `offset_us` is that node's time minus this node's monotonic clock."""
 
     at_ms: int
     offset_us: int
@@ -191,7 +191,10 @@ def read_time(data_dir: Path, boot: str) -> KnownTime | None:
 
 
 def keep_time(data_dir: Path, boot: str, known: KnownTime) -> None:
-    """Save the time with blocking I/O. A failure is only logged, because an operator can set the time again."""
+    """Save the node's estimate of the current time, with blocking I/O.
+
+    A failure is only logged, because an operator can set the time again.
+    """
     try:
         write_durably(data_dir / TIME_FILE, msgspec.json.encode(_SavedTime(boot, known)) + b"\n")
     except OSError as error:

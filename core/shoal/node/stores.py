@@ -29,7 +29,11 @@ from shoal.store.state.memory import StoreMemory
 
 
 class Stores:
-    """The open stores of a node. `history` maps the log index of a store's creation to the store's history id."""
+    """The open stores of a node.
+
+    The callback `history` takes the log index at which a store was created. It returns the id of that store's timeline
+    of events (see shoal.raft.history).
+    """
 
     def __init__(
         self,
@@ -75,7 +79,10 @@ class Stores:
         return MappingProxyType(self._open)
 
     def store(self, name: str) -> LocalStore:
-        """Return the named store. Raises NotFound, or NoLeader if it is configured and this node may be behind."""
+        """Return the named store. Raises NotFound.
+
+        Raises NoLeader instead if the configuration lists the store, and this node may not have caught up with the log.
+        """
         found = self._open.get(name)
         if found is None and not self._leadership.serves and self._is_configured(name):
             raise NoLeader(
@@ -91,7 +98,10 @@ class Stores:
     # -- creating and dropping -------------------------------------------------------------------
 
     async def create(self, name: str) -> LocalStore:
-        """Create a store, unless it exists. Raises InvalidRequest, or NotFound if it is dropped again meanwhile."""
+        """Create a store, unless it exists. Raises InvalidRequest.
+
+        Raises NotFound if a concurrent request drops the store before this call returns.
+        """
         if not valid_store_name(name):
             raise InvalidRequest(
                 "a store name must be 1 to 64 letters, digits, '_', '.' or '-'", pointer="store"
@@ -111,12 +121,18 @@ class Stores:
         return self.store(name)
 
     async def make(self, name: str) -> None:
-        """Propose the creation of a store, and wait until the store is open on this node or has been dropped again."""
+        """Propose the creation of a store, and wait until the store is open on this node.
+
+        The wait also ends if a concurrent request drops the store.
+        """
         await self._sequencer.submit(CreateStore(name), 0, timeout_ms=self._config.timeout_ms)
         await self._until_served(name)
 
     async def await_store(self, name: str) -> None:
-        """Catch up with the log if the store is missing, since it may be new. Raises NoLeader, Timeout."""
+        """If the store is not open here, catch up with the log, which may have just created the store.
+
+        Raises NoLeader, Timeout.
+        """
         if name in self._open or (self._leadership.serves and not self._leadership.has_others):
             return
         index = await self._leadership.read_index(confirmed=True)
@@ -146,7 +162,8 @@ class Stores:
             if name not in self._open:
                 self._run(self._begin(name, self._sequencer.decider.stores[name]))
         elif name in self._open:
-            # Close now: the next entry may create a store of the same name, which must not read from the old file.
+            # Close the dropped store at once. The next entry may create a store of the same name, which must not read
+            # from the dropped store's file.
             context, readers = self._contexts.pop(name), self._readers.pop(name)
             context.close(dropped=True)
             self._run(self._end(self._open.pop(name), readers))

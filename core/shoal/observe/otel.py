@@ -50,7 +50,7 @@ class OtelHandler:
 
     def _span(self, event: EventName, measurements: Values, metadata: Values) -> None:
         if event[-1] == "start":
-            return  # the span is created from the stop or error event
+            return  # the whole span is created later, at the matching stop or error event
         from opentelemetry.trace import Status, StatusCode
 
         end_ns = self._now_ns()
@@ -88,7 +88,7 @@ def attach_opentelemetry(node_id: str) -> Export:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
-        advice = f"cannot load opentelemetry ({error}): run `pip install 'shoal[otel]'`, or remove it from the list"
+        advice = f"cannot load opentelemetry ({error}): run `pip install 'shoal[otel]'`, or remove it from this setting"
         raise ConfigError("telemetry_handlers", advice) from error
     defaults = Resource.create({"service.name": "shoald", "service.instance.id": node_id})
     resource = defaults.merge(OTELResourceDetector().detect())  # environment variables take precedence

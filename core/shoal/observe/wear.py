@@ -50,7 +50,7 @@ class WearMeter:
         self._warm_s, self._warm_bytes = self._now_s(), self._written() or 0
 
     def read(self, payload_bytes: int) -> Wear:
-        """The wear until now, given the bytes of the events that were appended."""
+        """Return the disk writes measured so far. `payload_bytes` is the total size of the events appended."""
         seconds, total = int(self._now_s() - self._started_s), self._written()
         if total is None:
             return Wear(seconds, None, payload_bytes, None, None)

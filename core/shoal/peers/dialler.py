@@ -17,7 +17,10 @@ from shoal.peers.link import FAREWELL_S, Link
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
 RTT_SAMPLES: Final = 16
-"""How many round-trip samples are kept, one per second. Few, so that a past delay soon stops affecting elections."""
+"""The number of round-trip samples kept, one per second.
+
+The number is small so that a past delay soon stops affecting the election timeout.
+"""
 SILENT_MS: Final = 1_250
 """A peer that sends nothing for this long is shown as down, but stays connected. Peers are pinged every second."""
 EXTRA_PING_MS: Final = 250

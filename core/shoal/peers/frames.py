@@ -88,7 +88,8 @@ def _pieces(body: bytes, flags: int) -> Iterator[bytes | memoryview]:
 class Decoder:
     """Splits a byte stream into values. `bytes_max` limits the frame size and may be raised between frames.
 
-    A value may span several frames only once `bytes_max` has reached `FRAME_BYTES_MAX`.
+    While `bytes_max` is below `FRAME_BYTES_MAX`, each value must fit in one frame. Otherwise a peer could evade the
+    limit by splitting a value.
     """
 
     def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
@@ -132,7 +133,7 @@ class Decoder:
 
     def _check(self, length: int, flags: int) -> None:
         if not 1 < length <= self.bytes_max:
-            raise FrameError(f"a frame has {length} bytes, but must have 2 to {self.bytes_max}")
+            raise FrameError(f"frame length {length} is invalid: it must be 2 to {self.bytes_max} bytes")
         if flags > _LZ4 | _CONTROL | _CONTINUED or (flags & _LZ4 and (flags & _CONTINUED or self._begun)):
             raise FrameError(f"a frame's flags ({flags}) are unknown or cannot be combined")
 
@@ -140,7 +141,9 @@ class Decoder:
         """Buffer a piece of a value that continues in the next frame."""
         self._begun_bytes += len(piece)
         if self.bytes_max < FRAME_BYTES_MAX or self._begun_bytes > VALUE_BYTES_MAX:
-            raise FrameError(f"a value is too large: it continues after {self._begun_bytes} bytes")
+            raise FrameError(
+                f"a value is too large: it has {self._begun_bytes} bytes and continues in another frame"
+            )
         self._begun.append(piece)
 
     def _ended(self, piece: bytes) -> bytes:

@@ -95,7 +95,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
     """The reason for closing a connection: a code such as `stranger`, and a sentence for the operator.
 
-    If the refused node has lost entries, `number` is the highest boot counter seen from that node.
+    A node that was restored from an old copy of its data is refused with the code `forgotten`. `number` is then the
+    highest boot counter seen from that node.
     """
 
     reason: str
@@ -133,7 +134,10 @@ class PeerSeen(msgspec.Struct, frozen=True):
 
     @property
     def announced_addresses(self) -> tuple[str, ...]:
-        """The addresses in the peer's hello, or else the connection's remote address, where it may not listen."""
+        """The addresses in the peer's hello.
+
+        If the hello has none, the result is the connection's remote address, although the peer may not listen there.
+        """
         return self.hello.addresses or (self.address,)
 
     @property
@@ -148,7 +152,7 @@ def objection_to(hello: Hello, subject: Subject) -> Refusal | None:
         detail = f"protocol version {hello.version} does not match version {PROTOCOL_VERSION}: update the older node"
         return Refusal("version", detail)
     if (hello.cluster_id, hello.node_id) != (subject.cluster_id, subject.node_id):
-        detail = f"its hello does not match its certificate, which is for {subject.node_id} of {subject.cluster_id}"
+        detail = f"the hello does not match the certificate, which is for {subject.node_id} of {subject.cluster_id}"
         return Refusal("not-as-certified", detail)
     if not _sane(hello):
         return Refusal("malformed", "a field of the hello message is over its limit")

@@ -76,10 +76,12 @@ def load_peers(data_dir: Path) -> tuple[KnownPeer, ...]:
     path = data_dir / PEERS_FILE
     try:
         if path.stat().st_size > _FILE_BYTES_MAX:
-            raise ValueError("it is too large")
+            raise ValueError("the file is too large")
         file = msgspec.json.decode(path.read_bytes(), type=_File)
         if file.format != _FORMAT:
-            raise ValueError(f"it has format {file.format}, but this release reads only format {_FORMAT}")
+            raise ValueError(
+                f"the file has format {file.format}, but this release reads only format {_FORMAT}"
+            )
     except FileNotFoundError:
         return ()
     except (OSError, ValueError, RecursionError) as error:
@@ -115,7 +117,9 @@ def next_boot(data_dir: Path, above: int = 0) -> int:
     except FileNotFoundError:
         before = 0
     except ValueError:
-        _log.warning("%s contains no valid boot counter, so peers may ignore this node's beacons", path)
+        _log.warning(
+            "%s contains no valid boot counter, so peers may ignore this node's discovery beacons", path
+        )
         before = 0
     boots = max(before, above) + 1 if 0 <= before < 2**62 else above + 1
     write_durably(path, b"%d\n" % boots)

@@ -59,7 +59,7 @@ class Owner(Protocol):
         """Handle a message. May raise FrameError."""
 
     def link_time(self) -> TimeMessage | None:
-        """The time to send to peers."""
+        """Return this node's report of the current time, which is sent to peers."""
 
     def link_pong(self, link: Link, pong: Pong) -> None:
         """Handle the response to a ping."""
@@ -147,8 +147,8 @@ class Link(asyncio.Protocol):
         elif self._protocol == HTTP and not self.dialled:
             self._hand_over()
         else:
-            known = "no member's port" if self._protocol is None else f"protocol {self._protocol!r}"
-            self.end(f"it is {known}" if self.dialled else f"it asks for {known}")
+            known = "no known protocol" if self._protocol is None else f"protocol {self._protocol!r}"
+            self.end(f"the dialled port offers {known}" if self.dialled else f"the peer requested {known}")
 
     def data_received(self, data: bytes) -> None:
         """Handle bytes from the peer, whose certificate was checked in `connection_made`."""
@@ -193,11 +193,12 @@ class Link(asyncio.Protocol):
         if self._transport is None:
             return
         if self._transport.is_closing():
-            self._transport.abort()  # the last frames have had one second to be sent
+            self._transport.abort()  # the graceful close has not finished by this tick, so force it
             if self.handed_over:
-                self.connection_lost(None)  # asyncio notifies only the protocol that took over
+                # asyncio calls this only on the protocol that replaced this link
+                self.connection_lost(None)
         elif self._protocol == HTTP:
-            pass  # HTTP has time limits of its own
+            pass  # the HTTP server enforces its own timeouts on this connection
         elif self._protocol == ENROLMENT:
             if self.age_ticks > ENROLMENT_TICKS:
                 self._transport.abort()
@@ -205,7 +206,7 @@ class Link(asyncio.Protocol):
             if self.age_ticks > HELLO_TICKS:
                 self.end("the peer has not sent a hello message")
         elif self._silent_ticks > SILENT_TICKS:
-            self.end("it is silent")
+            self.end("the peer has stopped sending")
         elif self._silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
             self._send_control(Pong(0))  # keep-alive: the peer's pings are stuck behind its large message
 
@@ -263,7 +264,9 @@ class Link(asyncio.Protocol):
         assert self.subject is not None  # noqa: S101 - without one, connection_made has ended it
         refusal = objection_to(hello, self.subject)
         if refusal is None and self._wanted not in (None, hello.node_id):
-            refusal = Refusal("not-wanted", f"{self._wanted} was expected at {self.address}")
+            refusal = Refusal(
+                "not-wanted", f"{self._wanted} was expected at {self.address}, but another node is there"
+            )
         if refusal is None:
             reached = self.address if self.dialled else ""
             self.peer = PeerSeen(hello, self.subject.key_hash, self.address, reached)

@@ -153,7 +153,10 @@ class PeerTransport:
                 self._diallers[node_id] = self._dialler(node_id, addresses)
 
     def probe(self, addresses: Sequence[str]) -> None:
-        """Probe `addresses`, each at most once a second and eight at a time, and pass the nodes found to `seen`."""
+        """Look for nodes at `addresses`, and pass each node found to the `seen` callback.
+
+        An address is probed at most once a second, and at most eight probes run at a time.
+        """
         now_ms = self._clock.monotonic_ms()
         if len(self._probed_ms) > _REMEMBERED_MAX:
             self._probed_ms = {each: at for each, at in self._probed_ms.items() if each in addresses}
@@ -193,9 +196,10 @@ class PeerTransport:
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
 
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
-        """Look for another connected process with the node id of the peer `seen`.
+        """Look for another connected process with the node id of the peer `seen`. Return None if there is none.
 
-        Returns the time of that process's latest message (in `ticks`) and its address, or None.
+        Otherwise return (time of that process's latest message, its address). The time is a value of `self.ticks`,
+        which counts seconds.
         """
         found = [
             (self.ticks - link.silent_ticks, link.address)
@@ -306,7 +310,8 @@ class PeerTransport:
 
     def link_ready(self, link: Link) -> None:
         self._acceptor.proven(link)
-        # Log only outgoing connections. An incoming one may be just a probe, and the other node logs it.
+        # Log only outgoing connections. An incoming connection may be just a probe, and is logged by the node that
+        # dialled.
         if link.dialled:
             self._log_once(link, logging.INFO, f"connected to {_node_id(link)} at {link.address}")
 
@@ -330,7 +335,7 @@ class PeerTransport:
         if protocol == HTTP:
             known = self._known.get(_node_id(link))
             if known is None or link.subject is None or known.key_hash != link.subject.key_hash:
-                return None  # a key is accepted for HTTP only after the peer has sent a hello with that key
+                return None  # the peer must first send a hello with this key, on a peer connection
             peer = PeerSeen(known.hello, link.subject.key_hash, link.address)
             if self._refusal(peer) is not None:
                 return None
@@ -406,7 +411,10 @@ class PeerTransport:
             _log.debug("no node at %s: %s", address, error)
 
     async def _explain(self, link: Link, otherwise: str) -> None:
-        """Report that no peer responded at an address. The first time, check whether it is an HTTP port."""
+        """Report that no peer responded at an address.
+
+        On the first failure for an address, check whether the address is an HTTP port given by mistake.
+        """
         if link.address not in self.wrong_port_advice:
             if len(self.wrong_port_advice) >= _REMEMBERED_MAX:
                 self.wrong_port_advice.clear()

@@ -86,7 +86,10 @@ class Election:
         return not ask.transfer and (state.has_recent_leader or state.role == "leader")
 
     def on_ask_vote(self, sender: str, ask: AskVote) -> None:
-        """Grant or refuse a vote. Except for a pre-vote, the caller must first adopt the request's term if higher."""
+        """Grant or refuse a vote or a pre-vote.
+
+        If a request for a real vote has a higher term, the caller must adopt that term first.
+        """
         state = self._state
         sound = (
             ask.term >= state.term

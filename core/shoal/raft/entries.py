@@ -165,7 +165,7 @@ class LogView:
             raise ProtocolViolation(
                 f"entry {index} would be replaced, but the log is committed up to {self.commit}"
             )
-        # On a node without a state machine, the cache may begin after `index`.
+        # On a node without a state machine the cache may begin after `index`, so the difference can be negative.
         kept = max(0, index - self.cached_from)
         self._bytes -= sum(len(entry.data) for entry in self._entries[kept:])
         del self._entries[kept:]
@@ -211,7 +211,10 @@ class LogView:
         return entries
 
     def _trim(self, everywhere: int) -> None:
-        """Evict applied, durable entries up to index `everywhere`, and beyond it if the cache is too large."""
+        """Evict the cached entries up to index `everywhere`, and later entries too if the cache is too large.
+
+        Only entries that are applied and durable are evicted.
+        """
         through = min(self.handed, self.durable, self._to_disk)
         most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
         dropped, index = 0, self.cached_from

@@ -3,8 +3,8 @@
 A restored or recovered cluster may have lost acknowledged events, and reuses their positions. It therefore starts a new
 history by adding a *history mark*, four zero bytes and four random bytes, to its configuration.
 
-The mark is stored in `retired_keys`, because shoal's first release would drop a new field of the configuration, and
-would compute a different checksum for the segment header.
+For compatibility, the mark is stored in the existing field `retired_keys`. shoal's first release would drop a new
+field, and would then compute the wrong checksum for a segment header, which contains the configuration.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from shoal.raft.log import Configuration
 KEY_PREFIX_BYTES: Final = 8
 _LEAD: Final = bytes(4)
 MARK_BYTES: Final = KEY_PREFIX_BYTES - len(_LEAD)
-"""The number of random bytes in a history mark."""
+"""The number of random bytes in a history mark, the value that distinguishes one timeline of events from another."""
 
 
 def prefixes(retired: bytes) -> list[bytes]:
@@ -29,14 +29,20 @@ def prefixes(retired: bytes) -> list[bytes]:
 
 
 def is_mark(prefix: bytes) -> bool:
-    """Return whether an entry of `retired_keys` is a history mark. One key hash in 4 billion looks like one."""
+    """Return whether an entry of `retired_keys` is the marker of a restore, rather than the hash of a key.
+
+    A real key hash is mistaken for a marker with a probability of 1 in 4 billion.
+    """
     return prefix.startswith(_LEAD)
 
 
 def with_new_history(configuration: Configuration, random_bytes: bytes) -> Configuration:
-    """Return `configuration` with a new history mark, made from `random_bytes`, in place of any old mark."""
+    """Return `configuration` with a new history mark, which starts a new timeline of event positions.
+
+    The mark is made from `random_bytes` and replaces any previous mark.
+    """
     if len(random_bytes) != MARK_BYTES:
-        raise ValueError(f"a mark has {MARK_BYTES} random bytes, not {len(random_bytes)}")
+        raise ValueError(f"a history mark needs {MARK_BYTES} random bytes, not {len(random_bytes)}")
     keys = [prefix for prefix in prefixes(configuration.retired_keys) if not is_mark(prefix)]
     return structs.replace(configuration, retired_keys=b"".join((_LEAD + random_bytes, *keys)))
 

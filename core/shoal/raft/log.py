@@ -63,7 +63,8 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     retired_keys: bytes = b""
     """The keys that were replaced or belonged to removed members, as concatenated 8-byte hash prefixes.
 
-    These keys are never accepted again. One value may instead identify the latest restore (see shoal.raft.history).
+    These keys are never accepted again. The list may also contain one item that is not a key, but a marker that
+    identifies the cluster's latest restore (see shoal.raft.history).
     """
 
     @property

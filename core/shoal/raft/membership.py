@@ -129,7 +129,8 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 def after_change(before: Configuration, after: Configuration) -> Configuration:
     """Return `after`, with the keys that only `before` uses added to `retired_keys`.
 
-    If that list is full, the value that identifies the latest restore (shoal.raft.history) is still kept.
+    If that list is full, its oldest keys are dropped. The marker of the latest restore, which is stored in the same
+    list (see shoal.raft.history), is always kept.
     """
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}

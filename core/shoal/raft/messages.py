@@ -39,7 +39,7 @@ class AskVote(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
-    """The response to `AskVote`. `term` is the voter's term, except that a granted pre-vote echoes the request's."""
+    """The response to `AskVote`. `term` is the voter's term or, in a granted pre-vote, the term of the request."""
 
     term: int
     granted: bool
@@ -118,7 +118,7 @@ class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """The leader asks the receiver to campaign at once, to transfer leadership to it (thesis 3.10)."""
+    """Tells the receiver to campaign at once, because the leader is transferring leadership (thesis 3.10)."""
 
     term: int
 
@@ -140,8 +140,8 @@ class Ready(msgspec.Struct):
     2. Persist `hard_state` and `entries` together. An entry replaces the log from its index on.
     3. Only then send `after`, and call `RaftNode.advance` with this same object.
 
-    A `Ready` with nothing to persist needs no `advance`. While one awaits `advance`, no other has anything to
-    persist.
+    A `Ready` with nothing to persist needs no `advance`. Until `advance` is called, later `Ready`
+    objects contain nothing to persist.
     """
 
     hard_state: HardState | None
@@ -157,7 +157,7 @@ class Ready(msgspec.Struct):
 
     @property
     def must_persist(self) -> bool:
-        """Whether there is anything to persist in step 2."""
+        """Whether there is a hard state or an entry to persist."""
         return self.hard_state is not None or bool(self.entries)
 
 

@@ -95,8 +95,8 @@ class RaftNode:
     def serves(self) -> bool:
         """Whether this node is a leader that can serve requests.
 
-        It must have a state machine, not be transferring leadership, and have passed all entries of earlier terms to
-        the driver to apply.
+        Such a leader has a state machine and is not transferring leadership. It has also passed all entries of earlier
+        terms to the driver to apply.
         """
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
@@ -136,7 +136,7 @@ class RaftNode:
 
     @property
     def known_commit(self) -> int:
-        """The highest commit index that this node knows of. It may not have all entries up to that index."""
+        """The highest commit index that this node knows of. The local log may end before that index."""
         return max(self._state.log.commit, self._following.announced_commit)
 
     def followers(self) -> dict[str, tuple[int, int]]:
@@ -284,8 +284,8 @@ class RaftNode:
     def propose_configuration(self, configuration: Configuration, now_ms: int) -> int:
         """Propose a configuration, which takes effect at once (thesis 4.1), and return the index of its entry.
 
-        Raises NotLeader. Raises ChangeRefused while another change is in progress, or until this leader has committed
-        an entry: a previous leader's change may still be pending.
+        Raises NotLeader. Raises ChangeRefused while another change is in progress. A new leader also refuses until it
+        has committed an entry, because a previous leader's change may still be pending.
         """
         self._state.now_ms = now_ms
         leading = self._require_leading()
@@ -383,7 +383,7 @@ class RaftNode:
             self._handle_leader_deadline(leading)
         elif now_ms >= state.election_ms:
             if self.stalled(now_ms):
-                state.wait_for_leader()  # with a stalled disk this node could not even persist its own vote
+                state.wait_for_leader()  # do not campaign: the stalled disk could not persist the vote
             else:
                 self._election.campaign()
         self._update()
@@ -456,7 +456,7 @@ class RaftNode:
         state = self._state
         state.now_ms = now_ms
         if ready is not self._unadvanced:
-            raise ValueError("only the ready that was persisted last can be advanced")
+            raise ValueError("advance() must be given the Ready that was persisted last")
         self._unadvanced = None
         self._persisting_since_ms = NEVER_MS
         if ready.hard_state is not None:

@@ -1,8 +1,9 @@
 """ReadIndex: lets a read see every write acknowledged before it, without relying on clocks (thesis 6.4).
 
 The leader notes its commit index, and confirms its leadership with a round of heartbeats that many reads share. A
-follower asks the leader for that index, and serves the read once it has applied the index. The request shows that the
-follower still accepts the leader, so no round is needed if these two form a quorum (see docs/design/raft.md).
+follower asks the leader for that index, and serves the read once it has applied the index. The follower's request shows
+that it still accepts the leader. No round is therefore needed if the leader and that follower alone form a quorum (see
+docs/design/raft.md).
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ class Reads:
     def __init__(self, state: State) -> None:
         self._state = state
         self._waiting: list[tuple[str, int]] = []
-        """The (member, read id) pairs that wait for a new round, or for the leader's first commit."""
+        """The reads that wait for the next heartbeat round or for the leader's first commit, as (member, read id)."""
         self._round: list[tuple[str, int]] = []
         self._round_number = 0
         self._round_index = 0
@@ -30,7 +31,7 @@ class Reads:
         self.states: list[ReadState] = []
 
     def ask(self, read_id: int, leading: Replication | None, *, confirmed: bool) -> None:
-        """Start a read on this node. The result is added to `states`, as an immediate failure if no leader is known."""
+        """Start a read on this node. Its result is added to `states`. If no leader is known, the read fails at once."""
         state = self._state
         if leading is not None:
             self._take(state.own.node_id, read_id, leading, by_round=confirmed)

@@ -157,7 +157,8 @@ class Replication:
             if progress.in_flight and state.now_ms - progress.moved_ms > 2 * state.timeout_ms:
                 progress.resend()  # the entries were lost, or the member's disk has stalled
                 progress.moved_ms = state.now_ms
-            # While replicating, use the last acknowledged index, because the member may not have later entries yet.
+            # In replicate mode, the heartbeat's `prev_index` is the last acknowledged index, because later entries may
+            # not have reached the member yet.
             replicating = progress.mode is SendMode.REPLICATE
             prev_index = progress.matched if replicating else progress.next_index - 1
             if state.log.term_at(prev_index) is None:
@@ -179,7 +180,7 @@ class Replication:
         )
 
     def announce_commit(self) -> None:
-        """Send the commit index to each member that has not yet been told that its entries are committed."""
+        """Send the commit index to each member that stores committed entries but does not know they are committed."""
         for node_id, progress in self.progress.items():
             if self._misses_commit(progress):
                 self._send(node_id, progress, [], progress.matched)
@@ -264,7 +265,7 @@ class Replication:
         return has_quorum(state.configuration, active | {state.own.node_id})
 
     def agree_on_timeout(self) -> None:
-        """Set the cluster's election timeout to the longest one that any member needs."""
+        """Set the cluster's election timeout to the longest of the members' preferred timeouts."""
         state = self._state
         preferred = [state.preferred_timeout_ms, *(p.preferred_timeout_ms for p in self.progress.values())]
         state.timeout_ms = min(max(*preferred, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)

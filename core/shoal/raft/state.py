@@ -98,12 +98,12 @@ class State:
 
     @property
     def member(self) -> Member | None:
-        """This node's `Member` in the configuration, or None unless its node id and data directory id both match."""
+        """This node's `Member` in the configuration, or None if no member has this node id and data directory id."""
         return self.roster.own
 
     @property
     def votes(self) -> bool:
-        """Whether this node may campaign: it is a voter in its own configuration and does not abstain."""
+        """Whether this node may campaign: its configuration lists it as a voter, and `abstains` is not set."""
         return self.roster.votes and not self.abstains
 
     def find(self, node_id: str) -> Member | None:

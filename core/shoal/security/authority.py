@@ -2,8 +2,8 @@
 
 The files `ca.pem` and `ca-key.pem` are in a directory on the operator's machine, or on a node that enrols
 others. The key is not encrypted, so anyone who can read the directory can sign. Rotation takes three steps.
-`ca.pem` is distributed to every node between them, so that no node ever sees a certificate that it does not
-trust:
+Between the steps, `ca.pem` is distributed to every node, so that no node ever sees a certificate that it does
+not trust:
 
     begin    a new authority is trusted beside the old one, which still signs
     switch   the new one signs, the old one is still trusted: every node gets a new certificate
@@ -76,7 +76,10 @@ def copy_authority(source: Path, target: Path) -> None:
 
 
 def rotate(directory: Path, step: Step) -> Authorities:
-    """Perform one step of a rotation. Raises ConfigError if `step` is out of order. Raises OSError."""
+    """Perform one step of replacing the certificate authority with a new one.
+
+    Raises ConfigError if `step` is out of order. Raises OSError.
+    """
     found = load_authority(directory)
     if step != found.next_step:
         raise ConfigError("STEP", f"the next step of the rotation in {directory} is {found.next_step!r}")

@@ -1,10 +1,9 @@
-"""Creates and checks a cluster's certificates: that of its authority, and one for each node.
+"""Creates and checks the certificates of a cluster's certificate authority and of its nodes.
 
-A node's certificate has `shoal://CLUSTER/NODE` as its only URI. Boards have no reliable clock, so validity
-periods are not checked: every certificate is valid from 2020 with no expiry (RFC 5280, 4.1.2.5), and
-membership decides who is trusted. Keys are Ed25519. During a rotation, `ca_pem` holds the certificates of
-both authorities, concatenated. This module does no I/O, and its randomness comes from the cryptography
-library.
+A node's certificate has `shoal://CLUSTER/NODE` as its only URI. Boards have no reliable clock, so validity periods are
+not checked: every certificate is valid from 2020 with no expiry (RFC 5280, 4.1.2.5), and membership decides who is
+trusted. Keys are Ed25519. While the authority is being replaced, `ca_pem` holds the old and the new authority's
+certificates, concatenated. This module does no I/O, and its randomness comes from the cryptography library.
 """
 
 from __future__ import annotations
@@ -268,7 +267,7 @@ def _request(pem: bytes) -> x509.CertificateSigningRequest:
     except (ValueError, TypeError, UnsupportedAlgorithm, InvalidSignature) as error:
         raise CertificateError(f"not a signing request: {error}") from None
     if not proven:
-        raise CertificateError("the request is not signed with its own key")
+        raise CertificateError("the signature of the signing request does not match its public key")
     return request
 
 

@@ -159,7 +159,7 @@ def _promote_next_key(directory: Path) -> None:
         if subject_of((directory / CERTIFICATE_FILE).read_bytes()).key_hash == key_hash:
             move_durably(directory / NEXT_KEY_FILE, directory / KEY_FILE)
     except FileNotFoundError:
-        pass  # there is no next key, or another process has promoted it
+        pass  # there is no `next-key.pem`, or another process has just renamed it
 
 
 def _context(directory: Path, ca_pem: bytes, accepts: bool) -> ssl.SSLContext:  # noqa: FBT001 - called in a comprehension

@@ -29,17 +29,20 @@ class TokenRecord(msgspec.Struct, frozen=True):
     """Whether the nodes of the cluster share their tokens, which they do from feature level 2 on."""
     index: int = 0
     seen: tuple[str, ...] = ()
-    """The ids of the tokens seen in `tokens.json`. A revoked id stays until the cluster has the revocation."""
+    """The ids of the tokens seen in `tokens.json`. A revoked id stays here until its revocation reaches the cluster."""
     unshared: tuple[str, ...] = ()
     """The ids of tokens whose creation or revocation on this node has not reached the cluster yet."""
     waits_for: tuple[str, ...] = ()
-    """The nodes whose `tokens.json` may still be out of date."""
+    """The nodes that are still awaited, because their `tokens.json` may be out of date."""
     incarnation: str = ""
     """The id of the data directory when the record was written. If that id has changed, `index` is invalid."""
 
 
 def load_record(data_dir: Path) -> TokenRecord | None:
-    """Load the record, or return None if the node was never in a cluster. Blocks. Raises ConfigError if damaged."""
+    """Load the record with blocking I/O, or return None if the node was never in a cluster.
+
+    Raises ConfigError if the file is damaged.
+    """
     path = data_dir / RECORD_FILE
     try:
         record = msgspec.json.decode(path.read_bytes(), type=TokenRecord)

@@ -76,7 +76,7 @@ def check_sendable(text: str) -> None:
     if not (text.isascii() and text.isprintable()):
         raise ConfigError(
             "token",
-            "it contains a character that cannot be sent; enter it exactly as `shoal tokens create` printed it",
+            "the token has a character that cannot be sent; enter it exactly as `shoal tokens create` printed it",
         )
 
 
@@ -112,7 +112,7 @@ class TokenFile:
         self._tokens: tuple[Token, ...] = ()
 
     def tokens(self) -> tuple[Token, ...]:
-        """Return all tokens, rereading the file if it has changed. Raises ConfigError as long as it is unusable."""
+        """Return all tokens, rereading the file if it has changed. Raises ConfigError while the file is unusable."""
         seen = self._stamp()
         if seen != self._seen:
             self._tokens = self._read() if seen is not None else ()
@@ -122,7 +122,8 @@ class TokenFile:
     def guards(self) -> bool:
         """Return whether requests need a token. Raises ConfigError.
 
-        They do if the token file exists, even with all tokens revoked, or if the node's cluster has ever had tokens.
+        A token is needed if the token file exists, even when all tokens are revoked. A token is also needed if the
+        node's cluster has ever had tokens.
         """
         if self._stamp() is not None:
             return True

@@ -26,7 +26,10 @@ CLOSE_S: Final = 1.0
 
 
 def configure_logging(config: Config) -> PrintingHandler:
-    """Send all log lines to stderr. Returns the handler, whose `put` prints other output in order with the log."""
+    """Send all log lines to stderr, and return the handler.
+
+    Print any other output with the handler's `put`, so that it stays in order with the log lines.
+    """
     handler = PrintingHandler()
     if config.log_format == "json":
         handler.setFormatter(JsonFormatter())
@@ -140,7 +143,10 @@ class PrintingHandler(logging.Handler):
         self.put("")
 
     def _next(self) -> tuple[int, str] | None:
-        """Wait for and return the next line. When a burst of repeats ends, queue its last suppressed line."""
+        """Wait for the next line and return it.
+
+        Repeated lines are suppressed. Once a line stops repeating, this method queues its last suppressed occurrence.
+        """
         while True:
             with self._deciding:
                 calm, waits = self._repeats.calm(), self._repeats.leaves_out

@@ -14,7 +14,7 @@ from typing import Final
 STATUS_S: Final = 30.0
 """The interval between status reports if the service manager has no watchdog."""
 _TURNS: Final = 4
-"""The number of reports per watchdog timeout. Four leave room for one late report and one lost report."""
+"""The number of reports per watchdog timeout. With four, the watchdog tolerates one late and one lost report."""
 
 
 class ServiceManager:

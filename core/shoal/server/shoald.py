@@ -237,9 +237,9 @@ class Shoald:
         self._stack.callback(warm_up.cancel)
 
     def _forward_to_leader(self, cluster: ClusterNode) -> LeaderProxy:
-        """Set up the forwarding of requests to the leader, both from this node and to it.
+        """Set up request forwarding: from this node to the leader, and from other members when this node leads.
 
-        At shutdown, requests from other members are drained after those of this node's own clients.
+        At shutdown, requests from this node's own clients are drained first, and then those from other members.
         """
         from shoal.http.leader_proxy import LeaderProxy
 
@@ -263,10 +263,11 @@ class Shoald:
         runner = context.alarms = AlarmRunner(self._node, members)
         self._node.leadership.on_change.append(runner.wake)
         self._supervisor.start("alarms", runner.run)
-        self._stack.push_async_callback(runner.close)  # closed before the proxy, which the alarms use
+        # close the runner before the leader proxy that it uses
+        self._stack.push_async_callback(runner.close)
 
     def _start_device_discovery(self, fleet: Fleet) -> None:
-        """Respond to the probes that microcontrollers send to discover a node."""
+        """Answer the discovery requests with which devices (microcontrollers) search the network for a node."""
         responder = Responder(fleet.registry, self._config, self.urls)
         fleet.registry.on_change = responder.wake
         self._supervisor.start("device discovery", responder.run)

@@ -26,7 +26,7 @@ class RunningNode(Protocol):
         """The line to print when the node is ready."""
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run until `stop` is set or the node must be reopened. Raises the error that made it fail."""
+        """Run until `stop` is set or the node must be reopened. If the node fails, its error is raised."""
 
     async def reload(self) -> None:
         """Load certificates, keys and tokens that have changed."""
@@ -74,7 +74,10 @@ class Daemon:
         self.stop = asyncio.Event()
 
     async def run(self, open_node: Callable[[], AbstractAsyncContextManager[RunningNode]]) -> None:
-        """Run the node until `stop` is set, reopening it whenever it asks. Raises the error that made it fail."""
+        """Run the node until `stop` is set, and reopen the node whenever it asks to be reopened.
+
+        If the node fails, its error is raised.
+        """
         while not self.stop.is_set():
             async with open_node() as served:
                 self._ready(served.ready_line())

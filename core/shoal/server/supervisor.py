@@ -126,7 +126,7 @@ class Supervisor:
         except asyncio.CancelledError as error:
             if self._ending():
                 raise
-            cause = InternalError("a task or future that it awaited was cancelled")
+            cause = InternalError("the task awaited a future or another task that was cancelled")
             cause.__cause__ = error
             return cause
         except Exception as error:  # noqa: BLE001 - reported, and the task restarted or the process ended

@@ -152,7 +152,10 @@ def types_filter(types: Any, since: Any = None, until: Any = None) -> EventFilte
 
 
 def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int | None, int | None]:
-    """Return (after, count), where `count` may be a mapping that contains both. Raises InvalidRequest."""
+    """Return the (after, count) arguments of a batch read. Raises InvalidRequest.
+
+    `count` may be a number, or a mapping of options such as `{"after": 10, "count": 100}`.
+    """
     if not isinstance(count, Mapping):
         return after, count
     options = dict(count)
@@ -160,7 +163,7 @@ def batch(count: int | Mapping[str, Any] | None, after: int | None) -> tuple[int
     counts = [options.pop(name) for name in ("count", "limit", "batch_size") if name in options]
     if options or len(counts) > 1:
         raise InvalidRequest(
-            "the options may contain only 'after' and one of 'count', 'limit' and 'batch_size'",
+            "the only options are 'after' and one size option: 'count', 'limit' or 'batch_size'",
             pointer="count",
         )
     return after, counts[0] if counts else DEFAULT_COUNT

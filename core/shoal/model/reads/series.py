@@ -16,7 +16,10 @@ from shoal.model.time.timestamps import Span
 
 FIELD_BYTES: Final = 1_024
 INDEX_STEPS: Final = 4
-"""The most numeric segments in a path. SQLite must try each as both a key and an array index, doubling the work."""
+"""The maximum number of numeric steps in a field path.
+
+Each such step doubles the work, because SQLite must try the number both as a key and as an array index.
+"""
 NUMBER_CHARACTERS: Final = 64
 """A string longer than this is not parsed as a number. The limit bounds the work for each event."""
 
@@ -34,7 +37,7 @@ class DottedPath(FieldPath):
 
 
 class Fields(NamedTuple):
-    """Where to find the value in an event's data. Pre-aggregated events also have a minimum and a maximum."""
+    """The path of the value in an event's data. Pre-aggregated events also have paths for a minimum and a maximum."""
 
     value: FieldPath
     minimum: FieldPath | None = None
@@ -122,7 +125,10 @@ class Intervals(NamedTuple):
 
 
 def field_path(text: str, name: str) -> FieldPath:
-    """Split a dotted path or a JSON pointer (RFC 6901) into steps. Raises InvalidRequest, pointing at `name`."""
+    """Split a dotted path or a JSON pointer (RFC 6901) into steps.
+
+    Raises InvalidRequest, with `name` as the name of the invalid parameter.
+    """
     check_text(text, FIELD_BYTES, name)
     if not text.startswith("/"):
         steps = text.split(".")
@@ -160,7 +166,10 @@ def number_at(data: Any, path: FieldPath) -> float | None:
 
 
 def value_at(data: Any, path: FieldPath) -> Any:
-    """The value at a path in the data of an event, or None if there is none. `{"$sum": n}` counts as n."""
+    """Return the value at `path` in an event's data, or None if there is none.
+
+    An increment, which is written as `{"$sum": n}`, is returned as n.
+    """
     for steps in meanings(path):
         if (value := _follow(data, steps)) is not None:
             tag = read_tag(value)

@@ -7,7 +7,7 @@ A board may boot in 1970 or in 2106, so an event has two timestamps. `epoch_us` 
 - A plausible NTP reading is *trusted*. So is a reading that an operator approves through `allow`.
 - A plausible hardware clock reading is trusted if it is not before the last event, and if the clock has jumped by at
   most 24 hours in total since this process first trusted it.
-- While readings are untrusted, time follows the monotonic clock and may gain at most one second on it in total.
+- While readings are untrusted, time follows the monotonic clock, and runs at most one second ahead of it in total.
 - An empty store starts from any plausible reading, which is right in most containers, or else from the build date.
 - `epoch_us` ignores a forward jump of more than 24 hours within one boot, because it could never be moved back. The
   first NTP reading is exempt, because a hardware clock without a battery can be far behind.
@@ -34,16 +34,16 @@ LAST_US: Final = BUILD_EPOCH_US + LIFETIME_US
 def happened_us(reading_us: int, epoch_us: int) -> int:
     """Return the best estimate of when an event happened: `reading_us` if it is plausible, else `epoch_us`.
 
-    A stored reading can be implausible because the first release stored the leader's clock unchecked, even in 1970.
+    A stored reading can be implausible, such as a date in 1970, because shoal's first release did not check the clock.
     """
     return reading_us if FIRST_US <= reading_us <= LAST_US else epoch_us
 
 
 def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_us: int = LAST_US) -> int:
-    """Return a sender's timestamp `time_us`, capped at the event's arrival time `arrived_us` where that is safe.
+    """Return a sender's timestamp `time_us`, but no later than the event's arrival time `arrived_us`.
 
-    The cap applies if the local clock has been trusted since the arrival, or if `time_us` is still in the future.
-    `now_us` is the current time, or None if the local clock is not trusted now, in which case there is no cap.
+    `time_us` is returned unchanged if the local clock is not trusted now, in which case `now_us` is None. It is also
+    unchanged if the event arrived before the clock became trusted, unless `time_us` is still in the future.
     """
     if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
         return min(time_us, arrived_us)
@@ -89,7 +89,7 @@ def evaluate_reading(
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US
-    else:  # catch up with the last event's time only if this node has never had NTP time
+    else:  # a node that never had NTP time may advance to the time of the last event
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False
@@ -133,9 +133,10 @@ class EventTime:
         """The clock problem, if any, that was found when this node proposed its latest entry."""
 
     def stamp(self, reading: WallReading, monotonic_ms: int, last_us: int) -> Times:
-        """Return the timestamps for events that are appended now. `last_us` is as in `evaluate_reading`.
+        """Return the timestamps for events that are appended now.
 
-        The results may go backwards; the state machine ensures that the stored `epoch_us` does not.
+        `last_us` is the time of the store's last event, or 0 in an empty store. The results may go backwards between
+        calls; the state machine ensures that the stored `epoch_us` does not.
         """
         time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
         steady_us = monotonic_ms * 1000 + (self._known.anchor or 0)

@@ -26,7 +26,10 @@ TRIP_MS_MAX: Final = 2_000
 READING_US: Final = 10_000
 """The measurement error allowed between two correct clocks, in addition to half the round-trip time."""
 LATER_MS: Final = 5_000
-"""An operator's time replaces the time in use only if it is this much more recent, to allow for measurement error."""
+"""An operator's time replaces the time in use only if it was set at least this long after that time was obtained.
+
+The margin allows for measurement error.
+"""
 
 
 SHOWN_US_MAX: Final = 253_370_764_800_000_000
@@ -126,7 +129,10 @@ def choose(
 
 
 def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> KnownTime:
-    """Return the lower median, one vote per originating node. Keep the origin of `before` if it agrees with that."""
+    """Return the lower median of the times, counting each originating node once.
+
+    If the origin of the previous choice `before` agrees with the median, return that origin's time instead.
+    """
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):
         nearest.setdefault(one.known_by, one)
@@ -138,7 +144,10 @@ def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> Known
 
 
 def _steady(known: KnownTime | None, found: KnownTime) -> KnownTime:
-    """Return `found`, but keep the offset of `known` if the two offsets agree within the measurement error."""
+    """Return `found`, but keep the offset of `known` if the two offsets agree within the measurement error.
+
+    This keeps measurement noise from moving the node's time back and forth.
+    """
     if known is not None and abs(known.offset_us - found.offset_us) <= found.error_us:
         return found._replace(offset_us=known.offset_us)
     return found

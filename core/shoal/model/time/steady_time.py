@@ -26,8 +26,8 @@ _Amount = Annotated[int, Meta(ge=0)]
 class Observed(msgspec.Struct, frozen=True):
     """An observation of the clock: it showed `wall_us` after a total of `steady_ms` of synchronised running time.
 
-    `gaps_us` records recent downtime, which retention does not yet count towards the age of events. It maps a future
-    value of `steady_ms` to the downtime that is counted from then on.
+    Recent downtime does not yet count towards the age of events, because the clock may be wrong after a restart. Each
+    value in `gaps_us` is such a downtime. Its key is the value of `steady_ms` at which the downtime starts to count.
     """
 
     wall_us: _Amount
@@ -96,7 +96,10 @@ class SteadyTime:
 
 
 def _resumed(before: Observed | None, now_us: int) -> Observed:
-    """Return the first observation after a restart. Keep the progress saved in `before` unless the clock jumped."""
+    """Return the first observation after a restart.
+
+    The synchronised running time saved in `before` carries over, unless the clock jumped during the downtime.
+    """
     if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
         return Observed(now_us)
     # Round up to the hour, so that `gaps_us` stays small however often the board restarts.

@@ -13,7 +13,7 @@ from shoal.types import EventFilter, timestamp
 
 EARLIEST_US: Final = -62_135_596_800_000_000
 LATEST_US: Final = 253_402_300_799_999_999
-"""The years 1 to 9999 in UTC, which are all that RFC 3339 can express."""
+"""The earliest and latest timestamps: the years 1 to 9999 in UTC, which is the range that RFC 3339 can express."""
 
 FORMS: Final = (
     "a time with its zone, such as 2026-12-12T18:00:00+01:00 or 2026-12-12T17:00:00Z, or a whole number of "
@@ -123,12 +123,18 @@ def wrong_unit(number: int, pointer: str) -> InvalidRequest:
 
 
 def as_sent(time_us: int) -> int | str:
-    """Encode a parsed timestamp for a request. An `Exact` one becomes text, so that it is not mistaken for seconds."""
+    """Encode a parsed timestamp for a request.
+
+    An instance of `Exact` is sent as RFC 3339 text, because the server could mistake a small number for seconds.
+    """
     return timestamp(time_us) if isinstance(time_us, Exact) else time_us
 
 
 def between(since: Any, until: Any, pointer: str = "") -> Span | None:
-    """Return the span from `since` to `until`, open where one is None, or None if both are. Raises InvalidRequest."""
+    """Return the span from `since` to `until`. Raises InvalidRequest.
+
+    A bound of None leaves that end of the span open. If both bounds are None, the result is None.
+    """
     if since is None and until is None:
         return None
     return Span(

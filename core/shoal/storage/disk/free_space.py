@@ -60,7 +60,7 @@ class FreeSpace:
 
     @property
     def appends_need_bytes(self) -> int:
-        """The free space that appends need in addition to the reserve. It is 0 while appends are refused."""
+        """The free disk space that appends need, not counting the reserve file. It is 0 while appends are refused."""
         return 0 if self.full is not None else self._wanted_bytes // 2 + 2 * self._needed_bytes
 
     def keep(self) -> None:
@@ -88,7 +88,7 @@ class FreeSpace:
             self._timer = self._loop.call_later(RETRY_S, self.keep)
 
     def close(self) -> None:
-        """Stop the periodic attempts to allocate the reserve."""
+        """Stop the periodic attempts to allocate the reserve file."""
         self._closed = True
         if self._timer is not None:
             self._timer.cancel()
@@ -125,7 +125,7 @@ class Reserve:
 
     @property
     def floor_bytes(self) -> int:
-        """The space to keep free for the databases to grow: half the reserve's size, minus `reusable_bytes`."""
+        """The space to keep free for the databases to grow: half the reserve file's size, minus `reusable_bytes`."""
         return max(0, self._size // 2 - self.reusable_bytes)
 
     @property
@@ -135,7 +135,7 @@ class Reserve:
 
     @property
     def free_bytes(self) -> int:
-        """The free space on the disk that holds the reserve."""
+        """The free space on the disk that holds the reserve file."""
         return self._files.free_bytes(self._directory)
 
     def hold(self) -> bool:

@@ -21,7 +21,7 @@ from shoal.storage.disk.files import Files
 CURRENT = "CURRENT"
 FIRST_GENERATION = "g1"
 NO_GENERATION = "g0"
-"""The name that stands for the previous set of database files when there is none."""
+"""A placeholder for the name of the previous set of database files, used when no previous set exists."""
 RESTORING = "restoring"
 """The content of the CURRENT file while a backup is being restored."""
 _GENERATION = re.compile("g[0-9]+")
@@ -40,11 +40,14 @@ class Places(msgspec.Struct, frozen=True):
 
     @property
     def root(self) -> Path:
-        """The directory that contains all generations."""
+        """The directory that contains all generations. A generation is one complete set of database files."""
         return self.data_dir / "db"
 
     def directory(self, generation: str) -> Path:
-        """Return the directory of the database set `generation`, with the catalogue and, by default, the stores."""
+        """Return the directory of the database set `generation`.
+
+        It holds the catalogue, and every store that is not configured with a directory of its own.
+        """
         return self.root / generation
 
     def of_store(self, generation: str, name: str) -> Path:
@@ -53,7 +56,7 @@ class Places(msgspec.Struct, frozen=True):
         return self.directory(generation) if own is None else _under(own, generation)
 
     def others(self, generation: str) -> list[Path]:
-        """Return the directories of the database set `generation` for stores that are configured to be elsewhere."""
+        """Return the directories that the database set `generation` uses outside the main data directory."""
         return [_under(each, generation) for each in self.other_directories]
 
 
@@ -73,7 +76,10 @@ def _under(own: Path, generation: str) -> Path:
 
 
 def current_generation(files: Files, places: Places) -> str:
-    """Return the name of the database set in use, created at first start. Raises StorageError if CURRENT is bad."""
+    """Return the name of the database set in use. On the node's first start, create the first set.
+
+    Raises StorageError if the file CURRENT does not contain a valid name.
+    """
     root = places.root
     files.mkdir(root)
     if CURRENT not in files.names(root):

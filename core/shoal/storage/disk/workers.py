@@ -33,7 +33,10 @@ class Worker(Protocol):
         """Run `job` outside the event loop, then call `done` on the loop with the job's result or exception."""
 
     def close(self) -> None:
-        """Run the queued jobs, then wait for the threads to exit. A job may call this only if it is the last job."""
+        """Run the queued jobs, then wait for the threads to exit. The last queued job may itself call this method.
+
+        No other job may call it.
+        """
 
 
 class ThreadWorker:

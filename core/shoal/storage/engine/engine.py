@@ -188,7 +188,7 @@ class Engine:
 
     @property
     def oldest_applied(self) -> int:
-        """The lowest applied index of any database. Replay of the journal must start after this index."""
+        """The lowest applied index among all databases. Replay of the journal starts with the next entry."""
         return min([self.catalog.applied_index, *(store.db.applied_index for store in self.stores.values())])
 
     @property
@@ -264,7 +264,7 @@ class Engine:
                     state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
                 )
             except ShoalError:
-                continue  # the command was also refused when it first ran
+                continue  # the command was refused when it first ran too, so it changed nothing
             if decision.change is not None:
                 self._apply_changes(store, [decision.change], state)
 
@@ -439,7 +439,8 @@ class Engine:
         known = {self.path_of(name) for name in self.created}
         self._dropped = [dropped for dropped in self._dropped if dropped.path not in known]
         for name, store in list(self.stores.items()):
-            # If the rollback undid a drop and re-creation, the open file belongs to the discarded new store.
+            # The rolled-back entries may have created this store, or dropped and recreated it. The open file then
+            # belongs to a store that no longer exists.
             if name not in self.created or store.db.path != self.path_of(name):
                 self.stores.pop(name).close()
         for name in self.created:

@@ -2,8 +2,9 @@
 
 A read is interrupted at the store's timeout, so that no reader pins the WAL for long.
 
-Only a few *heavy* (slow or large) reads run at once, which limits memory and leaves threads for light reads. When all
-their slots are taken, a new read is tried with small time and size limits. If it exceeds them, it waits for a slot.
+A few slots limit how many *heavy* (slow or large) reads run at once. This bounds memory and leaves threads for light
+reads. When all slots are taken, a new read first runs without a slot, under small time and size limits. If the read
+exceeds those limits, it waits for a slot and runs again.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 READER_CACHE_BYTES = 512 * 1024
 HEAVY_READS = 3
-"""The minimum number of slots for heavy reads. It exceeds `CONCURRENT_SCANS`, so scans never take every slot."""
+"""How many slow or large reads may run at once. A large reader pool allows more.
+
+The value exceeds `CONCURRENT_SCANS`, so that scans alone cannot block all other such reads.
+"""
 LIGHT_BYTES = 1024 * 1024
 BRIEF_MS = 25
 BRIEF_STEPS = 20_000
@@ -44,7 +48,10 @@ LONG_STEPS = 4_000_000
 
 
 class _Running:
-    """A handle for interrupting one query. It drops the connection when the query ends, to spare later queries."""
+    """A handle for interrupting one query.
+
+    The handle forgets the connection when the query ends, so that a late interrupt cannot abort another query.
+    """
 
     __slots__ = ("_connection", "_lock", "expired")
 
@@ -108,7 +115,8 @@ class StoreReaders:
     async def run(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on a read connection, which sees committed data. Raises Timeout.
 
-        The query may run twice, because it may first be tried as a light read.
+        The query may run twice. Under load it is first tried with small time and size limits, and is repeated if it
+        exceeds them.
         """
         async with self._in_time() as running:
             if self._heavy.locked():
@@ -315,8 +323,9 @@ class _EngineFetch(Protocol):
 class ReadSetFetcher:
     """Fetches the stored data that the state machine needs to evaluate commands.
 
-    `pool` and `conditions` are dedicated workers, so client reads cannot delay them. An append condition's query runs
-    on the single `conditions` thread. After `BRIEF_MS` it restarts on the store's readers, to free that thread.
+    `pool` and `conditions` are dedicated workers, so client reads cannot delay them. The query of a conditional append
+    runs on the single `conditions` thread. A query that takes longer than `BRIEF_MS` is restarted on the store's reader
+    threads, so that it does not hold up other conditions.
     """
 
     def __init__(
@@ -337,7 +346,10 @@ class ReadSetFetcher:
     def fetch(
         self, needs: Sequence[Need], done: Callable[[dict[str, ReadSet] | BaseException], None]
     ) -> None:
-        """Fetch the data for `needs` on a worker thread, and call `done` on the loop with the result or error."""
+        """Fetch the data that `needs` lists, on a worker thread.
+
+        Then call `done` on the loop with the result or error.
+        """
         if any(need.store not in self._readers for need in needs):
             self._writer.submit(lambda: self._engine.fetch(needs), done)
         else:

@@ -147,7 +147,7 @@ class StoreDb:
         """Apply changes in the open transaction. `state` is the store's state after the changes."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}
-        if state.deleted_ids:  # always 0 at feature level 1
+        if state.deleted_ids:  # this counter is always 0 at feature level 1
             self.db.meta["deleted_ids"] = state.deleted_ids
         appended: list[RowsAppended] = []
         for change in simple_changes(changes):
@@ -350,7 +350,8 @@ class StoreDb:
             if head.deletion is not None:
                 keep_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
-        # Delete snapshots at removed versions, if they were saved before the event with that version.
+        # A snapshot that was saved before the event with the same version does not include that event. Delete such
+        # snapshots of the removed versions now, while the events' timestamps can still identify them.
         execute(
             "DELETE FROM snapshot WHERE stream=?1 AND version < ?2 AND EXISTS (SELECT 1 FROM event e "
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
@@ -360,14 +361,17 @@ class StoreDb:
         self._begin_to_reclaim(number, head)
 
     def _free(self, ids: Iterable[tuple[str, bytes | str]]) -> None:
-        """Free the ids of deleted events for reuse, by removing any rows that those events still have."""
+        """Make the ids of deleted events reusable, by removing those events and their deduplication records at once."""
         for stream_id, event_id in ids:
             number = self._one("SELECT id FROM stream WHERE name=?", stream_id)
             forget_id(self.db.connection, number, event_id)
             self._remove("event_id=? AND stream=?", event_id, number)
 
     def reclaim(self) -> None:
-        """Remove one batch of deleted events or, if there are none, of expired event ids. Readers see neither."""
+        """Remove one batch of deleted events from the file. If there are none, remove a batch of expired event ids.
+
+        Both kinds of rows are already invisible to readers.
+        """
         self.db.begin()
         found = self.db.connection.execute(
             "SELECT s.id, s.name FROM reclaim r JOIN stream s ON s.id = r.stream LIMIT 1"

@@ -31,7 +31,10 @@ ROW_BYTES = 1024
 STEP_PAUSE_S = 0.05
 """The pause between vacuum steps, which remove deleted rows or release their space."""
 BUSY_FACTOR = 6
-"""How many times longer vacuum pauses while entries arrive, because it competes with the journal for the disk."""
+"""The factor by which the pause between vacuum steps grows while new entries arrive.
+
+Vacuum slows down then because it competes with the journal for the disk.
+"""
 QUIET_S = 30.0
 """The WALs are truncated when no entry has been applied for this long. Otherwise they would never shrink."""
 
@@ -44,7 +47,7 @@ class Writer:
     - `committed` receives a report after each commit.
     - `resumed` is called when a large backlog has drained.
     - `failed` is called after a fatal database error.
-    - `full` is called when the disk filled up and the reserve file was deleted.
+    - `full` is called when the disk has filled up and the preallocated reserve file was deleted to make room.
     """
 
     def __init__(
@@ -173,7 +176,7 @@ class Writer:
             raise DiskFull("the disk has no space to upgrade the databases: free some space, then try again")
 
     def _read(self, job: Callable[[], object]) -> object:
-        """Run a read after flushing the buffered rows, and handle a full disk during that flush."""
+        """Flush the buffered rows, then run the read `job`. If the flush fills the disk, recover before reading."""
         if self._broken is None:
             self._guarded(self._engine.flush, self._engine.applied_index)
         return self._unless_broken(job)
@@ -274,7 +277,7 @@ def _deletes(entry: ApplyEntry) -> bool:
 
 
 def _rows_of(entry: ApplyEntry) -> int:
-    """Return an entry's weight in the backlog: the greater of its row count and its size divided by `ROW_BYTES`."""
+    """Return an entry's weight in the backlog, in rows. A large entry counts as at least one row per `ROW_BYTES`."""
     rows = sum(len(getattr(change, "rows", ())) for part in entry.stores for change in part.changes)
     return max(rows, entry.size // ROW_BYTES)
 

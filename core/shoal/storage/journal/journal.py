@@ -141,7 +141,7 @@ class Journal:
 
     @property
     def segment_count(self) -> int:
-        """The number of segments on disk, excluding the spare."""
+        """The number of segments on disk, excluding the file that is preallocated for the next segment."""
         return len(self._segments)
 
     # -- appending -------------------------------------------------------------------------------
@@ -246,7 +246,10 @@ class Journal:
         return len(self._segments) > 1 and self._segments[0].last_index <= index
 
     def surplus_through(self, segments: int) -> int:
-        """Return the index for `drop_through` that leaves at most `segments` segments, or 0 if none need go."""
+        """Return the index to pass to `drop_through` so that at most `segments` segments remain.
+
+        Returns 0 if the journal is already that short.
+        """
         return self._segments[-segments - 1].last_index if len(self._segments) > segments else 0
 
     # -- installing a Raft snapshot --------------------------------------------------------------

@@ -100,9 +100,10 @@ class SegmentFiles:
                 self._files.close(fd)
 
     def create(self, head: SegmentHead, *, spare: bool) -> tuple[Path, int, int]:
-        """Create a segment durably, from the spare if `spare` is set. Returns its path, open descriptor and salt.
+        """Create a segment durably, and return its path, its open descriptor and the salt of its checksums.
 
-        Raises DiskFull (there is no new segment) or OSError (the node must stop).
+        If `spare` is set, the preallocated spare file is used. Raises DiskFull (there is no new segment) or OSError
+        (the node must stop).
         """
         size = head.size
         temporary = self._directory / SPARE

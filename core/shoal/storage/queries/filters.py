@@ -126,7 +126,7 @@ def select(
     selection: EventFilter,
     bounds: Bounds,
 ) -> tuple[str, tuple[Any, ...]]:
-    """Build the statement for one branch, limited to the position bounds and to readable events."""
+    """Build the SELECT statement for one index scan, limited to readable events within the position bounds."""
     driver = "a.position" if source.startswith("tagged") else "e.position"
     sql = f"SELECT {columns} FROM {source} AND {driver} BETWEEN ? AND ? AND {READABLE}"  # noqa: S608
     extra: tuple[Any, ...] = (bounds.low, bounds.high)

@@ -62,7 +62,8 @@ SCAN_ROWS = 20_000
 SCOPED_POSITIONS = 100_000
 """The number of positions searched per page in a read by type or tag, if the token allows only some streams.
 
-The indexes also list forbidden events. Counting index entries would let the `next` cursor reveal their number.
+The limit counts positions rather than index entries, because the indexes also list events that the token may not read.
+The `next` cursor would otherwise reveal how many such events exist.
 """
 
 
@@ -131,7 +132,8 @@ def stream_rows_within(
 ) -> tuple[list[Row], int | None]:
     """Like `stream_rows`, filtered by `span`. Also returns the version to continue from, or None at the end."""
     backward = bounds.direction == "backward"
-    # A page scans a limited number of positions, so start at the position of the first requested version.
+    # Start the scan at the first requested version. A page scans only a limited number of positions, and should not
+    # waste them on earlier events.
     start = connection.execute(
         "SELECT position FROM event WHERE stream = (SELECT id FROM stream WHERE name = ?) "  # noqa: S608 - constants
         f"AND version BETWEEN ? AND ? ORDER BY version {in_order(bounds)} LIMIT 1",
@@ -237,9 +239,11 @@ def first_match(
 ) -> Hit | None:
     """Return the first readable event from position `low` to `high` that matches `query`, or None.
 
-    If no readable event matches, the result may refer to a removed event that could have matched. Two arguments
-    describe changes that are not in the file yet: `hidden` maps each newly deleted stream to its first readable
-    version, and `removed` describes newly removed events.
+    Removed events can no longer be tested exactly. If no readable event matches, the result may therefore refer to a
+    removed event that could have matched.
+
+    Two arguments describe changes that are not in the file yet. `hidden` maps each newly deleted stream to its first
+    readable version, and `removed` describes newly removed events.
     """
     selection = EventFilter(query=query, system=True)
     (last,) = connection.execute("SELECT max(position) FROM event").fetchone() or (None,)
@@ -379,7 +383,8 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
     """Return the latest snapshot, up to version `last`, that was saved after the event with the same version.
 
-    Comparing their timestamps is safe, because each event gets a later timestamp than all earlier snapshots.
+    The timestamps of the snapshot and the event show which came first. This is reliable, because each event gets a
+    later timestamp than all snapshots saved before it.
     """
     found = head(connection, stream_id)
     if found is None or not found.live:
@@ -435,7 +440,7 @@ def parked_in_range(
 
 
 def parked_before(connection: apsw.Connection, name: str, position: int) -> int | None:
-    """Given the parked event at `position`, return the position of the first parked event in its stream.
+    """Return the position of the first parked event in the same stream as the parked event at `position`.
 
     Returns None if no parked event of that stream precedes `position`. Events that are being replayed are ignored.
     """
@@ -448,7 +453,7 @@ def parked_before(connection: apsw.Connection, name: str, position: int) -> int 
 
 
 def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
-    """Return (position, stream, failure count) of the parked events being replayed, past position `after`."""
+    """Return the parked events after position `after` that are being replayed, as (position, stream, failure count)."""
     rows: list[tuple[int, str, int]] = [
         *connection.execute(
             "SELECT position, stream, attempts FROM parked INDEXED BY parked_replaying "
@@ -478,9 +483,10 @@ def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
 def events_at(
     connection: apsw.Connection, positions: Iterable[int], max_bytes: int
 ) -> tuple[list[Row], int | None]:
-    """Return the readable events at `positions` in ascending order, and where reading stopped early, or None.
+    """Return the readable events at `positions` in ascending order, and the position at which reading stopped.
 
-    Reading stops after `max_bytes`, but includes at least one event.
+    Reading stops after `max_bytes`, but includes at least one event. The position is None if that limit was not
+    reached.
     """
     # CROSS JOIN preserves the order of the list. With ORDER BY, SQLite would copy the rows into a table to sort them.
     rows = connection.execute(
@@ -503,7 +509,8 @@ def matching_positions(
 ) -> list[int]:
     """Return the first positions within `bounds` whose events match `selector`, without reading payloads.
 
-    `hidden` is as in `first_match`.
+    `hidden` describes deletions that are not in the file yet. It maps each affected stream to its first readable
+    version.
     """
     if (stream_id := selector.stream_id) is None:
         deleted = (json.dumps(hidden),) * 2

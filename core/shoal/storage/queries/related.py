@@ -46,8 +46,8 @@ def related_rows(
 def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bounds:
     """Narrow `bounds` to the positions that one page may scan, keeping at least one position.
 
-    Events outside the token's scope are not read and do not count towards the byte limit. The page's `next` cursor
-    therefore reveals nothing about their sizes.
+    Events that the access token may not read do not count towards the byte limit. Otherwise the page's `next` cursor
+    would reveal how large those events are.
     """
     sql = f"SELECT total({COST}) FROM event e WHERE {_WITH_METADATA} AND {_IN_SCOPE}"  # noqa: S608 - constants
     cost = partial(scalar, connection, sql, globs=globs(view.scope.patterns))

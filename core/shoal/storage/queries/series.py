@@ -1,4 +1,8 @@
-"""Computes a time series. SQLite aggregates JSON events. Python handles CBOR and the newest events, in memory."""
+"""Computes a time series.
+
+SQLite aggregates the stored JSON events. Python aggregates CBOR events, and the newest events, which are still in
+memory.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ from shoal.types import CBOR, decode_payload
 _INFINITY: Final = "9e999"
 SUGGESTED_FIELDS: Final = 20
 SUGGESTING_BYTES: Final = 64 * 1024
-"""The maximum size of a payload from which field names are suggested. A larger one would take long to search."""
+"""The largest payload that is searched for field names to suggest when a series is empty.
+
+A larger payload would take too long to search.
+"""
 
 
 class _Events(NamedTuple):
@@ -112,7 +119,7 @@ def _grouped_json(
     texts = ", ".join(f"{_text_at(each)} AS {name}" for name, each in paths.items())
     numbers = ", ".join(f"{_number_in(name)} AS {name}" for name in paths)
     # OFFSET keeps SQLite from merging the subqueries, which would repeat the JSON extraction at each use of a value.
-    # SQL's max() cannot compare tuples, so the `last` column encodes a `Value` as text with the same sort order.
+    # SQL's max() cannot compare tuples, so the `last` column encodes (time, position, value) as sortable text.
     sql = f"""
         WITH texts AS (
             SELECT {events.time} - :start_us AS offset_us, e.position, {texts}
@@ -156,7 +163,8 @@ def _text_at(paths: dict[str, str]) -> str:
 def _number_in(text: str) -> str:
     """Return SQL that converts the JSON expression `text` to a number, as `number_at` does.
 
-    The JSON may be a plain value or `{"$sum": n}`. The SQL yields NULL if the value does not represent a number.
+    The JSON may be a plain value, or an increment `{"$sum": n}`, which yields n. The SQL yields NULL if the value does
+    not represent a number.
     """
     summed = f"({text} -> '$.$sum')"
     number = (

@@ -36,7 +36,7 @@ SURVEY_ROWS: Final = 2_000
 SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
 MAX_RANGES: Final = 256
-"""The maximum number of position ranges taken from the time index. Older ranges are merged into one more."""
+"""The maximum number of position ranges taken from the time index. All older ranges are merged into one extra range."""
 
 LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
 
@@ -105,14 +105,17 @@ def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list
 def _index_parts(
     connection: apsw.Connection, query: SeriesQuery, ranges: list[range], only: str
 ) -> list[_IndexPart]:
-    """Return the alternative index parts (by stream, by type), any one of which finds all events of the series."""
+    """Return the ranges of the stream index and of the type index that cover the series.
+
+    Each item alone finds all events of the series, so the caller may scan any one of them.
+    """
     parts = []
     if query.stream_id is not None:
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
         versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
-        # `only_sample` means that the exact query was too slow. Avoid the type index, which also lists events that the
-        # token may not read.
+        # `only_sample` is set after the exact query was too slow. For a token that is limited to some streams, skip the
+        # type index then, because that index also lists the events of all other streams.
         if only and query.only_sample:
             return parts
     if query.event_type is not None:
@@ -162,9 +165,9 @@ def _sample(connection: apsw.Connection, part: _IndexPart, span: Span) -> list[i
 def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -> list[int]:
     """Return the position of the nearest index entry at or before each of `keys`.
 
-    The result is thinned out evenly until its events fit in `SAMPLE_BYTES`.
+    Positions are then dropped evenly until the events at the remaining positions fit in `SAMPLE_BYTES`.
     """
-    # Stop each backward search at the previous key, so that the searches do not overlap.
+    # Search backwards from each key only as far as the next smaller key, so that the searches do not overlap.
     newest = part.newest_first("BETWEEN j.value ->> 0 AND j.value ->> 1")
     sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
     gaps = json.dumps([*pairwise([0, *sorted(keys)])])
@@ -177,7 +180,10 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
 def _newest(
     connection: apsw.Connection, view: ScanView, query: SeriesQuery, positions: Sequence[int]
 ) -> list[int]:
-    """Return the first of `positions` that matches the series, in a list. Give up after `EXACT_BYTES` of payloads."""
+    """Return a list with the first of `positions` whose event matches the series.
+
+    The list is empty if no match is found within `EXACT_BYTES` of payloads.
+    """
     condition, arguments = matching(connection, view, query)
     rows = connection.execute(
         f"SELECT e.position FROM (SELECT e.position, sum({COST}) OVER (ROWS UNBOUNDED PRECEDING) - {COST} AS spent "  # noqa: S608 - constants
@@ -201,7 +207,8 @@ class OwnStreams(NamedTuple):
     ) -> list[int]:
         """Return the positions of these streams' events in descending order, without scanning other streams.
 
-        Only events from the lowest to the highest position of `ranges` are included, and of `event_type` if given.
+        The search spans the lowest to the highest position in `ranges`. If `event_type` is given, only events of that
+        type are included.
         """
         if not ranges or not self.events:
             return []
