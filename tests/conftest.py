@@ -73,7 +73,8 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
         blockbuster.functions["io.TextIOWrapper.read"].can_block_in(
             "shoal/observe/metrics.py", {"bytes_written"}
         )
-        # `shoal.connect` is not a coroutine, and it immediately refuses a file that has no certificates.
+        # `shoal.connect` is not a coroutine. It reads the CA file at once, so that it can refuse a file without
+        # certificates.
         blockbuster.functions["io.BufferedReader.read"].can_block_in(
             "shoal/client/http_request.py", {"trusting"}
         )

@@ -1,4 +1,7 @@
-"""The real agent behind the real `shoald`, on a temporary root without network interfaces and thus without mDNS."""
+"""Tests the real board agent through the real `shoald`, in a temporary root directory.
+
+That directory lists no network interfaces, so mDNS does not run.
+"""
 
 from __future__ import annotations
 

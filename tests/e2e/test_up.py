@@ -125,7 +125,7 @@ async def test_a_node_with_tokens_shows_its_readings_too(tmp_path: Path) -> None
 
 @pytest.mark.soak
 async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path: Path) -> None:
-    """The agent and the display restart with a token that is created for them."""
+    """`shoal up` creates a token for itself, and uses it to restart the measuring agent and the display of readings."""
     file = TokenFile(tmp_path / "data")
     async with up(tmp_path / "data", "--agent", "--interval", "0.2") as process:
         assert process.stderr is not None
@@ -135,7 +135,7 @@ async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path
         assert stderr == b"shoal: the node now requires tokens; the agent continues with its own token\n"
         first_number = number(await line_of(process, having="cpu"))
         while number(await line_of(process, having="cpu")) < first_number + 10:
-            pass  # more readings than were in flight when the first agent ended
+            pass  # Wait for enough readings that some must come from the restarted agent.
         assert {token.name for token in await asyncio.to_thread(file.tokens)} == {"mine", "shoal up"}
         process.send_signal(signal.SIGINT)
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
@@ -164,7 +164,7 @@ async def test_a_damaged_directory_ends_with_7(tmp_path: Path, *, missing: bool,
     await node.start()
     events = [{"event_type": "t", "data": f"reading {number}"} for number in range(9)]
     async with aiohttp.ClientSession() as session:
-        for event in events:  # only later records distinguish a damaged record from a torn one
+        for event in events:  # Without later records, a damaged record would look like a torn write.
             async with session.post(f"{node.url}/v1/streams/s", json=[event]) as response:
                 assert response.status == 201
     await node.kill9()

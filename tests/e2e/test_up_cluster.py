@@ -115,7 +115,7 @@ async def test_leader_and_follower_soon_show_a_frozen_node_as_unreachable(tmp_pa
 async def test_the_url_of_the_page_is_printed_first_and_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: str
 ) -> None:
-    """The browser is a command that does not end before the test has seen a reading."""
+    """The fake browser blocks until the test has seen a reading, which shows that `shoal up` does not wait for it."""
     opened, listen = tmp_path / "opened", free_block()
     os.mkfifo(opened)
     monkeypatch.setenv("BROWSER", f"sh -c 'echo %s > {opened}'")
@@ -245,7 +245,7 @@ async def terminal(data_dir: Path, *options: str) -> AsyncIterator[Terminal]:
 
 @pytest.mark.soak
 async def test_readings_continue_while_keys_kill_and_restart_nodes(tmp_path: Path) -> None:
-    """After the first token is created, the agent and the display continue with tokens of their own."""
+    """Once the nodes require tokens, `shoal up` uses its own tokens to keep recording and showing readings."""
     async with terminal(tmp_path / "data", "--agent", "--interval", "0.2") as screen:
         assert screen.process.stderr is not None
         assert b"starting 3 nodes" in await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
@@ -265,7 +265,7 @@ async def test_readings_continue_while_keys_kill_and_restart_nodes(tmp_path: Pat
         screen.types(f"s{leader[1:]}")
         await screen.shows(f"{leader} is back")
         seen = number(await screen.shows("cpu"))
-        screen.types("k1")  # the node that the agent prefers
+        screen.types("k1")  # Kill n1, the node that the agent tries first.
         await screen.shows("n1 was killed and stays down")
         for _ in range(5):
             assert (seen := seen + 1) <= number(await screen.shows("cpu"))

@@ -1,4 +1,7 @@
-"""One card in the emulator, from its first boot. Booting is slow, so the tests share a board. The last one ruins it."""
+"""Tests one SD card in the emulator, starting with its first boot.
+
+Booting is slow, so the tests share a board. The last test leaves the card unusable.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +98,8 @@ def test_no_acknowledged_event_is_lost_when_the_power_is_cut(board: EmulatedBoar
         appending = pool.submit(append)
         until(lambda: len(acknowledged) > 100 or appending.done())
         board.machine.cut_power()
-        # A power cut may also damage a block, so the board must boot from the second copies of these two.
+        # A power cut may also corrupt data. Damage the first copy of the boot environment and of the provisioning
+        # block, so that the board must boot from their second copies.
         for name in ("environment", "provisioning"):
             CardFile(board.card).write(LAYOUT.blocks[name].offset + 20, b"damage")
         started_s = time.monotonic()

@@ -1,4 +1,4 @@
-"""Cards made from a real image, and real stores that are configured from them."""
+"""Writes SD cards from a real firmware image, and runs real nodes with the configuration on those cards."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def _own_directory(tmp_path, monkeypatch):
 
 
 def delta_between(old: bytes, new: bytes) -> bytes:
-    """Both builds have the same version, as they do when nobody gives --version."""
+    """Returns the delta between two builds. Both have the same version, as builds without `--version` do."""
     remember_version(small_image(Path("old.img"), KEYS, root=old))
     remember_version(small_bundle(BUNDLE, KEYS, root=new).with_suffix(".img"))
     assert make_delta(BUNDLE, "1", DELTA)

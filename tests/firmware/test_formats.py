@@ -24,7 +24,7 @@ from tests.support.fixtures.firmware import LAYOUT, RELEASE
 
 @st.composite
 def layouts(draw) -> Layout:
-    """The same areas, in other places and sizes."""
+    """Generates card layouts that have the areas of `LAYOUT`, but with random offsets and partition sizes."""
     start_mib, blocks, partitions = 0, {}, {}
     for name, area in LAYOUT.areas.items():
         start_mib += 4 * draw(st.integers(1, 3))

@@ -63,7 +63,7 @@ def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: 
     board = EmulatedBoard(tmp_path / "build/rpi3.img", tmp_path)
     # QEMU does not run the Raspberry Pi's firmware, so U-Boot and the device tree are passed in. UART 1 is the console.
     u_boot, tree = (bootloader_file(board.card, name) for name in ("u-boot.bin", "bcm2837-rpi-3-b.dtb"))
-    # QEMU's model of the watchdog has no timer, and resets the board as soon as it is started. So it is hidden.
+    # QEMU's watchdog has no timer, so starting it resets the board at once. Hide the watchdog in the device tree.
     (tmp_path / tree).write_bytes(
         (tmp_path / tree).read_bytes().replace(b"brcm,bcm2835-pm", b"none,bcm2835-pm")
     )

@@ -1,4 +1,4 @@
-"""The JSON reader either refuses arbitrary bytes with InvalidRequest or decodes them as a second reader does."""
+"""The JSON reader either refuses arbitrary bytes with InvalidRequest or decodes them as Python's `json` does."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ DOCUMENTS = st.binary(max_size=40) | (st.lists(PIECES, max_size=12).map("".join)
 
 
 class Refused(Exception):
-    """The second reader refuses the document."""
+    """Raised when `second_reader`, the reference decoder, refuses a document."""
 
 
 def second_reader(raw: bytes) -> Any:

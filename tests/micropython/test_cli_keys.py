@@ -145,7 +145,7 @@ def test_deploying_never_undoes_a_rotation():
     mp("deploy", "barn", "app", "--folder", "barn", "--mp-dir", "stale")
     assert is_accepted()
     assert "right --mp-dir" in mp("provision", "barn", "--mp-dir", "stale", code=3)
-    edit_json("barn/dev.json", key=first)  # as after an old image was written
+    edit_json("barn/dev.json", key=first)  # Simulate flashing an old image, which has the first key.
     deploy()
     assert is_accepted()
 

@@ -23,7 +23,7 @@ TODAY_MS = 1_800_000_000_000
 
 
 class FakeEsp32:
-    """The port's modules `time` and `machine` in one."""
+    """Fakes both the `time` and the `machine` module of MicroPython on an ESP32."""
 
     DEEPSLEEP_RESET = 4
 

@@ -166,7 +166,10 @@ def faulty_proxy(url: str, faults: list):
 
 
 def forged_acknowledgement(request: bytes) -> bytes:
-    """Return the correct mark for a batch, which anybody on the network can compute, with a wrong MAC."""
+    """Return an acknowledgement of the batch with a wrong MAC.
+
+    Its record number and checksum are correct, because anybody on the network can compute them.
+    """
     first, count = struct.unpack_from("<IH", request, 32)
     offset = 42
     for _ in range(count):

@@ -73,7 +73,7 @@ async def test_other_encodings_and_the_neutral_key_are_refused():
     unreduced = (int.from_bytes(signature[32:], "little") + ed25519._ORDER).to_bytes(32, "little")
     neutral = b"\1" + bytes(31)
     assert not await ed25519.verify(key, signature[:32] + unreduced, message)
-    assert not await ed25519.verify(key, signature[:-1], message)  # the last byte is 0
+    assert not await ed25519.verify(key, signature[:-1], message)  # Dropping a final 0 byte keeps the value.
     assert not await ed25519.verify(neutral, neutral + bytes(32), message)
     assert not await ed25519.verify(b"", b"", b"")
 

@@ -31,7 +31,10 @@ def browser():
 
 @pytest.fixture
 def expected_errors() -> list[str]:
-    """A test adds parts of the console errors that it provokes. Chromium logs each request that fails."""
+    """A list to which a test adds substrings of the console errors that it expects.
+
+    Chromium logs each failed request.
+    """
     return []
 
 

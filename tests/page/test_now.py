@@ -81,7 +81,8 @@ def test_any_number_can_be_pinned_and_follows_its_own_stream(page, visit, store)
     page.reload()
     chart = card(page, "hive: scale/1 net.kg")
     expect(chart.locator("strong")).to_have_text("31.5 kg")
-    # The first weight may come from reading the series again when the live connection opens; the second comes live.
+    # The page reloads the series when its live connection opens, and may get the first weight that way. Only the second
+    # weight is sure to arrive live.
     for kilograms in (32, 33):
         weigh("other", 99)
         weigh("hive", kilograms)

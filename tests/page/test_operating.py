@@ -1,4 +1,4 @@
-"""Subscriptions, alarms, the cluster and the board."""
+"""Tests the web page's views of subscriptions, alarms, the cluster and the board."""
 
 from __future__ import annotations
 

@@ -68,7 +68,10 @@ class BootstrapMachine(RuleBasedStateMachine):
 
     @rule(stuck=st.sets(names), deliveries=st.lists(numbers, max_size=12))
     def work(self, stuck: set[str], deliveries: list[int]) -> None:
-        """Every node takes a step, some with a hung disk, and some messages in flight arrive in any order."""
+        """Advances every node by one tick, and then delivers some messages in any order.
+
+        The nodes in `stuck` have a hung disk, and save nothing.
+        """
         for name in NAMES:
             self.tick(name)
             if name not in stuck:
@@ -105,7 +108,10 @@ class BootstrapMachine(RuleBasedStateMachine):
 
     @rule(name=names, file_stays=st.booleans())
     def wipe(self, name: str, file_stays: bool) -> None:
-        """Starts a new incarnation. The bootstrap file is kept in the case of a corrupt journal."""
+        """Wipes a node's data.
+
+        With `file_stays`, its bootstrap file survives, as it does when only the journal is corrupt.
+        """
         node = self.fleet.boards[name]
         saved = node.saved if file_stays else None
         node.wipe(name)
@@ -122,7 +128,11 @@ class BootstrapMachine(RuleBasedStateMachine):
     def nearly_begin(
         self, group: set[str], rounds: int, early: str | None, late: str | None, power: bool
     ) -> None:
-        """Runs some rounds without faults. One node may be wiped before them, unknown to its peers, or after them."""
+        """Runs some rounds without faults among the nodes in `group`.
+
+        The node `early` is wiped before the rounds, without its peers noticing. The node `late` is wiped after the
+        rounds.
+        """
         self.see_only(group)
         if early in group:
             self.fleet.boards[early].wipe(early)

@@ -33,9 +33,9 @@ class DeliveryMachine(ConsumersMachine):
             event.pending = False
 
     def _passed(self, settlement: Any) -> None:
-        """An event that blocked the checkpoint for too long is set aside.
+        """Updates the model for events that the checkpoint has skipped because they blocked it for too long.
 
-        It keeps its lease or backoff, or is read again.
+        Such an event keeps its lease or backoff, or is read again.
         """
         for event in self.leader.events.values():
             item = self.delivery._window.get(event.position)
@@ -112,7 +112,7 @@ class DeliveryMachine(ConsumersMachine):
         for name in before.consumers:
             self.leader.enter(name, pushed=before.calls[name].pushed)
         if proposal_in_flight is not None:
-            old.revert(self.now_ms)  # This must not affect the new generation.
+            old.revert(self.now_ms)  # Reverting the old `Delivery` must not affect the new one.
 
     @rule(really=rarely, decided=st.booleans())
     def restart(self, really: bool, decided: bool) -> None:
@@ -182,7 +182,10 @@ class DeliveryMachine(ConsumersMachine):
             assert position <= self.replica.position
 
     def _is_done(self) -> bool:
-        """An event is redelivered even if its settlement was committed, when the response was lost."""
+        """Returns whether all events are settled and none is in flight or waiting.
+
+        Both must be checked, because a settled event is redelivered if the response to its settlement was lost.
+        """
         decided = self.replica.state.checkpoint == self.replica.position and not self.replica.replaying()
         return decided and not self.delivery.in_flight + self.delivery.waiting
 

@@ -21,7 +21,7 @@ steps = st.lists(st.tuples(readings, st.integers(0, 10_000_000)), min_size=1, ma
 def test_timestamps_stay_within_twenty_years_of_the_build(
     history: list[tuple[WallReading, int]], last_us: int
 ) -> None:
-    """No sequence of readings carries events past build date + 20 years + the time that passed."""
+    """Whatever the clock reads, no timestamp exceeds the build date by more than 20 years plus the elapsed time."""
     event_time, now_ms = EventTime(), 0
     for reading, passed_ms in history:
         now_ms += passed_ms
@@ -33,7 +33,7 @@ def test_timestamps_stay_within_twenty_years_of_the_build(
 def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
     history: list[tuple[WallReading, int]], last_us: int
 ) -> None:
-    """The bound holds over a whole run and between events. Timestamps also advance by at least the elapsed time."""
+    """With a clock of unknown quality, timestamps advance by the elapsed time, plus at most a second in a whole run."""
     event_time, now_ms, begin_us, begin_ms = EventTime(), 0, last_us, None
     for reading, passed_ms in history:
         now_ms += passed_ms
@@ -63,7 +63,7 @@ def test_within_one_boot_the_order_stays_near_the_first_synchronised_reading(
 
 @given(readings, st.integers(0, 10**9), st.integers(0, BUILD_EPOCH_US + LIFETIME_US))
 def test_a_trusted_reading_is_used_unchanged(reading: WallReading, now_ms: int, last_us: int) -> None:
-    """Evaluation never alters a reading that it trusts, and never trusts a reading of `unknown` quality."""
+    """A trusted clock reading is never altered, and a reading of `unknown` quality is never trusted."""
     time_us, _, trusted = evaluate_reading(Known(), reading, now_ms, last_us)
     unknown: Quality = "unknown"
     assert not trusted or (time_us == reading.epoch_us and reading.quality != unknown)

@@ -1,4 +1,4 @@
-"""Folding in two steps equals folding in one step, and sums do not depend on the order of events."""
+"""Aggregating (folding) events gives the same state in two steps as in one. Sums do not depend on the events' order."""
 
 from __future__ import annotations
 

@@ -41,7 +41,7 @@ def shuffled(value: Any, whole_below: float = inf) -> Any:
 
 
 def digest(data: bytes, content_type: str | None = None) -> bytes:
-    """Returns the digest of data with only doubles and integers, for which the exact and rounded digests are equal."""
+    """Returns the digest of `data`, and checks that rounding its numbers to doubles does not change the digest."""
     rounded, exact = (
         content_digest("t", data, content_type, None, None, None, exact=exact) for exact in (False, True)
     )
@@ -73,7 +73,7 @@ def test_the_serialisation_does_not_change_the_digest(value: Any) -> None:
 @given(st.recursive(SCALARS, containers, max_leaves=12))
 def test_json_and_cbor_have_the_same_digest(value: Any) -> None:
     raw, _ = encode_value(value, LIMITS)
-    other = cbor2.dumps(shuffled(value, 2.0**63))  # beyond that cbor2 writes a tag
+    other = cbor2.dumps(shuffled(value, 2.0**63))  # cbor2 may encode larger integers as tagged bignums
     assert digest(raw) == digest(cbor2.dumps(value), CBOR) == digest(other, CBOR)
 
 

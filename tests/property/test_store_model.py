@@ -242,7 +242,11 @@ class StoreMachine(RuleBasedStateMachine):
     def append(
         self, stream_id: str, expected: int, events: list[NewEvent], reuse_offset: int | None = None
     ) -> None:
-        """An offset of 0 allows deleted events again. An offset of -1 is a late retry from before the last deletion."""
+        """Appends to the store and to the model, and compares the outcomes.
+
+        With a `reuse_offset` of 0, the append may reuse the ids of deleted events. With -1, it simulates a late retry
+        of an append from before the last deletion.
+        """
         deletion = (
             None if reuse_offset is None else self.model.streams[stream_id].visible_from - 1 + reuse_offset
         )

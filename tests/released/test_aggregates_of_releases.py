@@ -1,4 +1,4 @@
-"""Released nodes cannot fold exactly or up to a time, so the current client does the folding itself."""
+"""Earlier releases cannot aggregate with exact sums or up to a time, so the current client does that work."""
 
 from __future__ import annotations
 

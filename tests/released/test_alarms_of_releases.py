@@ -1,4 +1,4 @@
-"""Alarms survive switching between the last release of feature level 2 and the current code, and confirming level 3."""
+"""Alarms survive an update from the last release of feature level 2, a rollback, and the confirmation of level 3."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(leve
             refused = await node.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
             assert "update every node, then run `shoal cluster confirm`" in refused.json["detail"]
         await measure(node, "oven", 20)
-        while (text := await hook.next()).startswith("[firing]"):  # Its delivery may not have been saved.
+        while (text := await hook.next()).startswith("[firing]"):  # "[firing]" may be sent again.
             pass
         assert text == "[over] hot: celsius in oven is 20"
         assert sorted(await firing(node)) == ["hot", "slow"]

@@ -1,4 +1,7 @@
-"""A backup keeps its feature level. A release starts on a backup from before a confirmation, but not on a later one."""
+"""A backup keeps its feature level.
+
+An earlier release can start from a backup only if the backup was taken before a higher level was confirmed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A release can reopen its data until an update is confirmed. After that, it refuses the data and explains why."""
+"""An earlier release can reopen its data until a higher feature level is confirmed.
+
+After that, the release refuses the data and explains why.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,8 @@ async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
             assert (await writer.call("GET", "cluster/level"))["confirmed"] < LATEST_LEVEL
             done = await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
             assert done["confirmed"] == LATEST_LEVEL
-            await today.kill9()  # The files are marked before the level takes effect.
+            # The files record the new level before it takes effect, so a kill cannot lose it.
+            await today.kill9()
             output = await refusal(Shoald(data_dir, environ=environ_of(release)))
             assert kept.TOO_NEW.search(output)
             assert "Traceback" not in output
@@ -107,7 +111,7 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await replace_release([last], None, members)
             await last.node.stop()
             await writer.call("POST", "cluster/confirm", {"level": LATEST_LEVEL})
-            await last.run(release).launch()  # Its data predates the confirmation.
+            await last.run(release).launch()  # This node's data does not record the new level yet.
             await last.until_logged("old-release")
             assert (await last.ask("/v1/cluster"))["leader"] is None
         finally:

@@ -73,7 +73,7 @@ async def add_more(writer: Writer) -> None:
     await writer.call("PUT", "stores/made-today", status=201)
     await writer.append("other", readings(0, 1), store="made-today")
     await writer.call("DELETE", "stores/second", status=204)
-    await writer.append("sensor-0", readings(0, 2), status=200)  # its ids are still known
+    await writer.append("sensor-0", readings(0, 2), status=200)  # a duplicate of the release's events
     await writer.append("sensor-0", readings(500, 3))
     await writer.append("made-today", readings(510, 3))
     for version in (3, 4):
@@ -92,7 +92,7 @@ async def add_more(writer: Writer) -> None:
 
 
 async def history_of(node: Shoald, session: aiohttp.ClientSession) -> str:
-    """The id of the node's history of positions."""
+    """The node's `Shoal-History` id, which changes when positions that clients have stored become invalid."""
     async with session.get(f"{node.url}/v1/events") as response:
         return response.headers["Shoal-History"]
 

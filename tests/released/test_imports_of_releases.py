@@ -1,4 +1,7 @@
-"""Tables that a release imported are recognised, and their times are never dropped for an earlier feature level."""
+"""CSV rows that an earlier release imported are not stored again.
+
+If the feature level is too low to store the rows' times, the import is refused rather than dropping the times.
+"""
 
 from __future__ import annotations
 

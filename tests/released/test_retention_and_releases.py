@@ -1,4 +1,4 @@
-"""The current client reports overruled policies even if the node runs a release that does not report them."""
+"""The current client reports when one retention policy overrules another, even if the node is too old to do so."""
 
 from __future__ import annotations
 

@@ -35,7 +35,7 @@ WRITERS = 2
 TIMED = "timed"
 """The store of the writers whose delays are measured. The other clients use the store `main`."""
 PULLED = "lab"
-"""The subscription of the lab's consumer."""
+"""The name of the subscription that the workload of `shoal lab` pulls from."""
 PUSHED = "pushed"
 APPEND_PAUSE_S = 0.005
 """The pause between appends, which leaves CPU time for the nodes."""

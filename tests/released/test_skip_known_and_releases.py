@@ -1,4 +1,7 @@
-"""`skip_known` is refused, never ignored, until feature level 3 is confirmed. Until then a release can take over."""
+"""`skip_known` is refused, never ignored, until feature level 3 is confirmed.
+
+Until then, the node can still be rolled back to an earlier release.
+"""
 
 from __future__ import annotations
 

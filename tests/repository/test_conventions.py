@@ -102,7 +102,10 @@ def test_no_path_of_one_machine_and_no_registry_address() -> None:
 
 
 def test_errors_are_set_on_futures_only_through_the_shared_helper() -> None:
-    """Asyncio logs an error that nobody retrieved, and the task that was waiting for it may have been cancelled."""
+    """The helper marks the error as retrieved.
+
+    Otherwise asyncio would log it if the waiting task had been cancelled.
+    """
     own = {"core/shoal/base/futures.py", "core/shoal/testing/sim_loop.py"}
     found = {where(path) for path in python_files(SOURCES) if ".set_exception(" in path.read_text("utf-8")}
     assert found == own

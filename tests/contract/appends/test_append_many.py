@@ -1,4 +1,4 @@
-"""Appends to several streams, and dynamic consistency boundaries."""
+"""Atomic appends to several streams, and appends with a query as their condition (dynamic consistency boundaries)."""
 
 from __future__ import annotations
 

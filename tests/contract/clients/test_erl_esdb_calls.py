@@ -1,4 +1,4 @@
-"""Every call in the README of erl-esdb, as it is written in a program that was ported to shoal."""
+"""Every call in the README of erl-esdb, an Erlang event store, works when it is translated to shoal's Python API."""
 
 from __future__ import annotations
 

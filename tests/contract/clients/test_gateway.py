@@ -1,4 +1,4 @@
-"""The gateway client with the method names of erl-esdb, over HTTP. An embedded store verifies the results."""
+"""Tests the gateway client, which offers erl-esdb's methods over HTTP. An embedded store verifies the results."""
 
 from __future__ import annotations
 

@@ -92,7 +92,7 @@ async def test_an_ordinary_store_has_no_system_streams(many):
 
 @pytest.mark.soak
 async def test_all_are_listed_however_many_there_are(any_store):
-    """The default count was once 10,000, and a node's pages may be smaller than that."""
+    """Neither the former default limit of 10,000 streams nor a node's page size may truncate the list."""
     names = [f"s{number:05}" for number in range(10_100)]
     for first in range(0, len(names), 50):
         writes = [StreamWrite(name, NO_STREAM, [NewEvent("e", 1)]) for name in names[first : first + 50]]

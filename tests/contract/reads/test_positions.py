@@ -1,4 +1,4 @@
-"""A position is valid only up to the store's head, and only in the history that it came from."""
+"""A store refuses a position after its head, and a position from another history, such as from before a restore."""
 
 from __future__ import annotations
 

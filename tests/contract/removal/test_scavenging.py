@@ -1,4 +1,7 @@
-"""Removing the beginning of a stream. Versions and positions are kept, and no result ignores the removed events."""
+"""Removing the oldest events of a stream. The remaining events keep their versions and positions.
+
+A request whose result depends on removed events is refused.
+"""
 
 from __future__ import annotations
 

@@ -37,10 +37,14 @@ SEVERAL = ("kitchen-*", "garden-?", "*n-1")
 OTHERS = (("attic", "garden-10", "hall", "kitchen", "secret"), ("garden-", "gate", "kitchens", "oven", "zoo"))
 """The other streams of each node. They sort before, between and after the token's streams."""
 CROWD = 101
-"""How many other streams have an event with the same id. This is more than an error lists as candidates."""
+"""The number of other streams that share one event id. An error message cannot list this many candidates."""
 EVENTS = 90
 SECONDS = 1_700_000_000
-"""A time in the wrong unit, which is refused unless there are events from 1970. Only a forbidden stream has one."""
+"""A timestamp in seconds, where microseconds are expected.
+
+A node accepts such a value only if there are events from 1970. Here only a stream that is hidden from the token has
+such an event.
+"""
 LIVE = "text/event-stream"
 CUT = {"keep_versions": 1, "require_snapshot": False}
 
@@ -232,7 +236,11 @@ def paths(template: str) -> list[str]:
 
 
 def route_order(route: Route[Any]) -> int:
-    """Sorts event reads first, while some events are in memory, and routes that remove or lease something last."""
+    """Returns the sort key of a route.
+
+    Routes that read events come first, while some events are still in memory. Routes that remove or lease something
+    come last.
+    """
     if route.path in ("/streams", "/events", "/query", "/series", "/related"):
         return 0
     if route.method == "DELETE":
@@ -321,7 +329,7 @@ async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path
 async def test_a_series_is_exact_if_only_other_streams_have_many_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact_rows: int
 ) -> None:
-    """With the smaller limit, the token's streams have too many events of all types to be read by their own index."""
+    """With the lower `exact_rows`, the token's streams have too many events to be read through the stream index."""
     monkeypatch.setattr(series_candidates, "EXACT_ROWS", exact_rows)
     count = sum(name in OWN and one.event_type == "a" for name, one in history(0, 0))
     async with node(tmp_path / "node", SEVERAL, 0, 0) as client:

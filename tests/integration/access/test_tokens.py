@@ -176,7 +176,7 @@ async def test_a_damaged_token_file_denies_access(tmp_path: Path) -> None:
 async def test_revoking_the_last_token_does_not_disable_authentication(
     tmp_path: Path, listen: str, open_without: bool
 ) -> None:
-    """Only deleting the token file disables authentication, and only for a node that listens on loopback."""
+    """Deleting the token file does disable authentication, provided that the node listens on loopback."""
     config = configured(tmp_path, {"listen": listen})
     tokens = TokenFile(tmp_path)
     text = await asyncio.to_thread(tokens.add, "admin")

@@ -358,7 +358,7 @@ def happened(event: dict[str, Any]) -> str:
 
 
 async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: Path) -> None:
-    """Streams, ids, bytes, digits, tags and snapshots are copied, the directory is moved, and the node joins."""
+    """The node's data is copied unchanged to the cluster, its data directory is moved, and the node joins."""
     long = b"0.1234567890123456789"
     alone = tmp_path / "alone"
     async with running_node(alone) as node:
@@ -421,7 +421,7 @@ async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
 async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_events(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A snapshot that the cluster has saved of the same events since then is kept."""
+    """If the cluster already has a snapshot at the same stream version, the adoption does not overwrite it."""
     monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
     alone = tmp_path / "alone"
     events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(3)]

@@ -118,7 +118,10 @@ async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcess
 async def test_a_member_reconnects_while_its_old_connection_is_still_open(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """After a power cut, the silent old connection times out soon and must not be mistaken for a duplicate node."""
+    """After a power cut, peers keep a member's dead connection until it times out.
+
+    They must not mistake the restarted member for a second node with the same identity.
+    """
     first = await cluster.grow()
     await cluster.stop("n3")
     with monkeypatch.context() as standing:

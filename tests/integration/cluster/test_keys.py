@@ -112,7 +112,7 @@ async def test_a_replaced_key_stays_refused_when_the_node_is_wiped_and_added_aga
 async def test_the_key_of_a_removed_node_is_refused_for_a_new_node_with_its_name(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Otherwise anyone with the removed board could impersonate the new node after learning its incarnation."""
+    """Otherwise anyone with the removed board could impersonate the new node after learning the new node's ids."""
     leader = await cluster.grow()
     tls_dir = cluster.directory / "tls" / "n3"
     old = await asyncio.to_thread(load_identity, tls_dir)
@@ -162,7 +162,7 @@ def retired(leader: Member, node_id: str, key_hash: bytes) -> bool:
 async def test_a_key_that_was_never_used_in_a_hello_is_refused_for_http(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:
-    """The authority certified the key, but only a hello shows that the member itself uses it."""
+    """A certificate is not enough. The member must also have used the key in a peer handshake (a hello)."""
     leader = await cluster.grow(2)
     await asyncio.to_thread(partial(issue, cluster.authority, "n2", tmp_path / "other"))
     other = await asyncio.to_thread(load_identity, tmp_path / "other")

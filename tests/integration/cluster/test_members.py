@@ -128,7 +128,7 @@ async def test_a_removed_node_reports_its_removal_and_does_not_disrupt_the_clust
     assert "shoal cluster add n3" in ready.json["detail"]
     await until(lambda: "this node was removed from the cluster" in caplog.text)
     term = leader.node._driver.term
-    await until(lambda: out.node._driver.core.role == "pre-candidate")  # It tries to start an election.
+    await until(lambda: out.node._driver.core.role == "pre-candidate")  # The removed node campaigns.
     assert (await leader.http.append("s", 1)).status == 201
     assert leader.node._driver.term == term
     assert {m["id"] for m in (await leader.view())["members"]} == {"n1", "n2"}
@@ -217,7 +217,7 @@ async def test_a_learner_remains_a_learner_until_it_is_promoted(cluster: InProce
     await leader.change("join", address=cluster.peer_address("n2"), role="learner")
     await cluster.ready("n2")
     await until(lambda: leader.node._driver.core.followers()["n2"][0] >= leader.node._driver.commit_index)
-    for _ in range(3):  # Give the leader several chances to promote it.
+    for _ in range(3):  # Give the leader several chances to promote n2.
         await leader.node.members.reconcile()
     assert (await leader.view())["members"][1]["role"] == "learner"
     await leader.change("promote", node_id="n2")
@@ -249,7 +249,7 @@ async def test_a_leader_is_not_added_to_itself(cluster: InProcessCluster) -> Non
 
 @pytest.mark.soak
 async def test_a_node_that_was_removed_and_wiped_can_be_added_immediately(cluster: InProcessCluster) -> None:
-    """The leader still has the hello from before the wipe."""
+    """The leader still remembers the node's handshake from before the wipe, in which the node reported having data."""
     leader = await cluster.grow()
     discovered = leader.node.members.discovered["n3"]
     remembered = structs.replace(discovered, hello=structs.replace(discovered.hello, empty=False))
@@ -268,7 +268,7 @@ async def test_a_leadership_transfer_that_times_out_has_an_unknown_outcome(
 ) -> None:
     leader = await cluster.grow()
     driver: Any = cluster.up["n2"].node._driver
-    monkeypatch.setattr(driver, "receive", lambda *_: None)  # It receives messages but ignores them.
+    monkeypatch.setattr(driver, "receive", lambda *_: None)  # n2 ignores all Raft messages.
     reply = await leader.http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n2"})
     assert (reply.status, reply.code, reply.json["outcome"]) == (503, "unavailable", "unknown")
 
@@ -352,7 +352,7 @@ async def test_a_partly_completed_add_of_a_wiped_node_is_reported(
 async def test_an_exception_in_the_periodic_task_stops_the_node(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node that continued without this task would appear healthy and do nothing."""
+    """A node that kept running without its periodic task would appear healthy but do nothing."""
     member = await cluster.grow(1)
 
     def breaks() -> None:

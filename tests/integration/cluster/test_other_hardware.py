@@ -25,7 +25,10 @@ async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
 def edit_record(
     cluster: InProcessCluster, node_id: str, *, forgets: str, hardware_only: bool = False
 ) -> None:
-    """Removes a node's entry, or only its hardware, from a stopped node's record of member starts."""
+    """Removes the member `forgets` from the file in which the stopped node `node_id` records its members' starts.
+
+    With `hardware_only`, the entry stays and only its hardware is removed.
+    """
     path = cluster.directory / node_id / MEMBER_STARTS_FILE
     record = json.loads(path.read_bytes())
     entry = next(each for each in record["lives"] if each["node_id"] == forgets)
@@ -92,7 +95,7 @@ async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any
 async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
     cluster: InProcessCluster,
 ) -> None:
-    """A member without a record also learns that the node is waiting, and can accept it."""
+    """n2 has no record of n3's hardware either. n2 still learns that n3 is waiting, and can accept n3."""
     await cluster.grow()
     await cluster.stop("n3")
     edit_record(cluster, "n3", forgets="n3")
@@ -190,7 +193,7 @@ async def test_a_member_on_the_same_or_unknown_hardware_does_not_wait(
 
 @pytest.mark.soak
 async def test_a_member_recorded_without_hardware_moves_without_waiting(cluster: InProcessCluster) -> None:
-    """This is the state after an update, because earlier releases did not record the hardware."""
+    """Earlier releases did not record a member's hardware, so the hardware is unknown right after an update."""
     await cluster.grow()
     for node_id in ("n1", "n2", "n3"):
         await cluster.stop(node_id)

@@ -118,7 +118,7 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster
 
 
 async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: InProcessCluster) -> None:
-    """If the other members still exist after a recovery, their return is reported."""
+    """One node is recovered as a cluster of its own. If the other members then return, it reports a split brain."""
     received: list[Any] = []
     telemetry.attach(
         "test", [telemetry.CLUSTER_SPLIT_BRAIN_DETECTED], lambda *arguments: received.append(arguments[2])

@@ -64,9 +64,10 @@ async def assert_all_caught_up(cluster: InProcessCluster) -> None:
 async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event(
     cluster: InProcessCluster,
 ) -> None:
-    """n3 remembers a later start of n2, so the two do not elect a leader that lacks the event.
+    """n2 is restored from an old image. n2 and n3 both lack an event, so they must not elect a leader.
 
-    This holds even if the copy was started alone before, which gives it a new start number.
+    n3 detects the restore because it remembers a start of n2 that the image does not record. This works even if the
+    restored n2 first ran alone, and so advanced its count of starts.
     """
     await grow_and_forget(cluster)
     await cluster.stop("n1")
@@ -83,7 +84,10 @@ async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event
 
 @pytest.mark.soak
 async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluster: InProcessCluster) -> None:
-    """n1 informs n2 and stops. After a restart, n2 still does not vote for n3, which has no record of n2."""
+    """n1 tells n2 that n2's data is stale, and stops.
+
+    After a restart, n2 still does not vote for n3, although n3 has no record from which to detect the stale data.
+    """
     await grow_and_forget(cluster)
     second = await cluster.start("n2")
     await until(lambda: second.node.stale_members.instance.forgot)

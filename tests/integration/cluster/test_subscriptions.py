@@ -151,10 +151,13 @@ async def test_what_was_parked_through_another_node_is_replayed(cluster: InProce
 async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_follower_that_lags(
     cluster: InProcessCluster, method: str, path: str, body: Any, status: int
 ) -> None:
-    """The subscription that the token may change has been replaced by another one with the same name."""
+    """The follower still sees a subscription that the token may change.
+
+    On the leader, a subscription to all streams has replaced it under the same name.
+    """
     leader = await cluster.grow()
     follower = cluster.up["n2"]
-    # The second token enables authentication on the leader too.
+    # Create a token on the leader too, so that both nodes require authentication.
     admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n2", "append", ["pub"])
     assert (await leader.http.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
@@ -217,7 +220,7 @@ async def test_a_token_for_some_streams_pulls_from_no_other_subscription_with_a_
 async def test_a_waiting_pull_reads_only_the_subscription_that_was_checked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Other work on the event loop runs before the check or after the lease, never between them."""
+    """No other work may run on the event loop between the pull's access check and its leasing of events."""
     leader = await cluster.grow(1)
     node, memory = leader.http, known(leader)
     admin = bearer(await add(cluster.directory / "n1", "admin"))

@@ -310,7 +310,7 @@ async def test_tokens_are_local_until_the_level_is_confirmed_and_revocations_the
     first = await cluster.grow()
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 2)
     own, common = await add(place(first), "admin"), await add(place(first), "admin")
-    for node_id in ("n2", "n3"):  # At level 1, operators copied the token file.
+    for node_id in ("n2", "n3"):  # Feature level 1 does not replicate tokens, so operators copied the file.
         await asyncio.to_thread(shutil.copy, place(first) / TOKENS_FILE, place(cluster.up[node_id]))
     third = await add(place(cluster.up["n3"]), "admin")
     await until_known([first, cluster.up["n3"]], common)
@@ -398,7 +398,10 @@ async def test_a_member_restarted_in_single_mode_does_not_wait_and_still_require
 def test_a_cluster_node_on_a_public_address_starts_without_tokens(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A cluster node refuses requests until its tokens arrive. A single node would never receive any."""
+    """A cluster node starts, and refuses requests until tokens are replicated to it.
+
+    A single node refuses to start, because it would never receive tokens.
+    """
     tokens = TokenFile(tmp_path)
     require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589", mode="cluster"), tokens)
     assert f"shoal tokens create --role admin --data-dir {tmp_path}" in caplog.text

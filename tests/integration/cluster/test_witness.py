@@ -146,7 +146,7 @@ async def test_a_full_witness_stops_acknowledging_and_discards_nothing(
 
 @pytest.mark.soak
 async def test_a_full_witness_still_passes_its_entries_to_a_returning_node(cluster: InProcessCluster) -> None:
-    """The only complete node fails. No acknowledged event is lost, and the cluster continues without that node."""
+    """n1 fails, and only the witness has the entries that n2 lacks. n2 takes over and loses no acknowledged event."""
     first = await site(cluster)
     witness = cluster.up["w"]
     await cluster.stop("n2")

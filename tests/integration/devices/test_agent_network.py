@@ -1,4 +1,4 @@
-"""The repair port and mDNS, on loopback."""
+"""Tests the agent's mDNS and its repair port, which admins use while the node is down. All sockets are on loopback."""
 
 import asyncio
 import os

@@ -9,7 +9,10 @@ import pytest
 from tools.board_years import Month, Plan, live
 
 FIXED_BYTES = 100_000_000
-"""The space that a store needs besides its events: journal segments, the reserve and ids of removed events."""
+"""The space that a store needs besides its events.
+
+This covers journal segments, the space reserved for a full disk, and the ids of removed events.
+"""
 
 
 def test_days_of_readings_and_their_summaries_add_up_to_what_was_measured(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Damage to the stored documents of microcontrollers affects as few as possible, and is reported with its remedy."""
+"""A node's records about microcontrollers are damaged. Few devices are affected, and the error names the remedy."""
 
 import asyncio
 import random

@@ -41,7 +41,7 @@ async def node(tmp_path_factory, clock):
 
 @pytest_asyncio.fixture(loop_scope="module")
 async def pump(node, clock):
-    """A new device with a target of its own."""
+    """A new device with its own release target, so that it is not offered the releases of other tests."""
     clock.set_wall(START_US, "ntp")
     name = uuid4().hex
     return await Sender(node, name).register(target=name, streams=["open-*", "$*"])
@@ -90,7 +90,8 @@ async def test_skipped_numbers_are_reported(pump):
 
 async def test_an_image_that_is_restored_twice_loses_and_repeats_nothing(pump):
     await pump.send(1, 2, 3, 4)
-    assert await pump.send(1, 2, 30) == (200, 4)  # The mark is ahead of the device's log.
+    # The node's high-water mark, 4, is beyond the device's last record.
+    assert await pump.send(1, 2, 30) == (200, 4)
     assert await pump.send(1, 2, 30, 4, 50) == await pump.send(1, 2, 30, 4, 50, first=5) == (409, 4)
     second = diverged(pump)
     assert await second.send(1, 2, first=2) == (200, 2)

@@ -1,4 +1,4 @@
-"""Marks and keys of microcontrollers through crashes, restores, a full disk and changes of the leader."""
+"""The keys and high-water marks of microcontrollers across crashes, restores, a full disk and leader changes."""
 
 import asyncio
 import socket
@@ -86,7 +86,8 @@ async def test_a_late_command_changes_nothing_even_in_the_replay_after_a_crash(s
         assert await pump.send(1, 2, 3) == (200, 3)
         assert await pump.stored() == [1, 2, 3]
         verified = (await pump.http.call("POST", "/v1/verify")).json
-        assert (verified["problems"], verified["snapshots"]) == ([], 2)  # the registry and the marks
+        # Device registry and high-water marks.
+        assert (verified["problems"], verified["snapshots"]) == ([], 2)
 
 
 async def test_backups_have_the_marks_but_no_keys(shoald, pump, tmp_path):

@@ -153,7 +153,7 @@ class TestSince:
                     await back_up(node, tmp_path / "increment", whole)
 
     async def test_a_manually_restored_data_directory_is_detected(self, tmp_path: Path) -> None:
-        """Only the events themselves distinguish the history of the copy from that of the original."""
+        """The copy has the same identity as the original, so only their events show that the two have diverged."""
         async with opened(small(tmp_path / "data")) as node:
             await node.store("main").streams.append("s", ANY_VERSION, events(3))
         copy = tmp_path / "copy"

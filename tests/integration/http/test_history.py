@@ -1,4 +1,7 @@
-"""`Shoal-History`: every response about a store names its history, and requests for another history are refused."""
+"""Tests the header `Shoal-History`, an id that changes when a store's positions may be reused, as after a restore.
+
+Every response about a store has the header, and a request with a different id is refused.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
 async def test_every_response_names_the_history_and_every_route_refuses_another(
     served: Served, route: Any
 ) -> None:
-    """The history is checked before anything else in the request."""
+    """The node checks the header `Shoal-History` before anything else in the request."""
     node = served.http
     served.subscriptions.events = []
     response = await node.call(route.method, path_of(route), headers={"Accept": "application/json"})
@@ -65,7 +68,7 @@ async def test_live_responses_name_the_history(served: Served) -> None:
 
 
 async def test_a_tail_ends_when_its_store_begins_another_history(served: Served) -> None:
-    """A recovered node begins a new history. A client that resumes the tail is then refused."""
+    """Recovering a node changes its store's history id. A client that resumes the tail with the old id is refused."""
     async with served.http.session.get(
         f"{served.http.url}/v1/events", headers={"Accept": "text/event-stream"}
     ) as response:

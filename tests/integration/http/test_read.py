@@ -220,7 +220,7 @@ async def test_every_consistency_gives_the_same_result_on_one_node(
 async def test_a_read_passes_the_requested_consistency_to_the_barrier(
     server: HttpNode, monkeypatch: pytest.MonkeyPatch, method: str, path: str
 ) -> None:
-    """On a single node, the consistency levels differ only in this argument."""
+    """On a single node all consistency levels return the same data, so the test checks the barrier's argument."""
     settled: list[str | None] = []
     barrier = StoreContext.read_barrier
 
@@ -307,7 +307,10 @@ async def test_all_events_are_read_by_position_and_selected(server: HttpNode) ->
 
 
 async def test_a_query_selects_by_items(server: HttpNode) -> None:
-    """An event matches an item if it has any of the types and all of the tags. Any item may match."""
+    """A query selects the events that match at least one of its items.
+
+    An event matches an item if it has one of the item's types and all of the item's tags.
+    """
     await server.append(
         "s",
         *(
@@ -377,7 +380,7 @@ async def test_a_bad_snapshot_is_refused(server: HttpNode, body: Any) -> None:
 
 
 async def test_a_stream_is_folded(server: HttpNode) -> None:
-    """Operators such as `$sum` are objects with one `$` key. They are unwrapped unless `finalize` is false."""
+    """In the result, an operator such as `{"$sum": 5}` is replaced by its value, unless `finalize` is false."""
     await server.append("s", {"event_type": "t", "data": {"name": "a", "n": {"$sum": 2}}})
     await server.append("s", {"event_type": "t", "data": {"n": {"$sum": 3}}})
     folded = await server.call("GET", "/v1/streams/s/aggregate")

@@ -12,10 +12,10 @@ import pytest
 from tests.support.fixtures.http_node import running_node
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
-# The parameters are fixed because a read that waits for an unreached position gets its 503 only slowly, and because
-# a position after the head or a different history is refused before any other check. Some requests match the schema
-# but are still refused: an expected version given twice, both `data` and `data_base64`, a selector of the wrong type,
-# a retention policy without a limit, 1.0 for an integer, and an increment of a backup that does not exist.
+# Three parameters have fixed values. A generated `wait_for` would make a read wait a long time for its 503. A generated
+# `after` or `history` would be refused before any other check could run. Some requests match the schema but are still
+# refused: an expected version given twice, both `data` and `data_base64`, a selector of the wrong type, a retention
+# policy without a limit, 1.0 for an integer, and an increment of a backup that does not exist.
 CONFIG = """
 [parameters]
 "query.wait_for" = 0
@@ -56,7 +56,7 @@ checks.positive_data_acceptance.enabled = false
 LEFT_OUT = r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$|^/v1/alarms/\{name\}$"
 
 PHASES = "examples,coverage,fuzzing" if in_soak(1) else "examples,fuzzing"
-"""`coverage` sends thousands of requests at the limits of the schemas, which is for `make soak`."""
+"""The phase `coverage` sends thousands of requests with boundary values, so only `make soak` runs it."""
 
 
 @pytest.mark.timeout(700)

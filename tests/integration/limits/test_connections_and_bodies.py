@@ -210,9 +210,9 @@ class Watched(Connections):
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("before", [b"", b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"])
 async def test_an_unread_response_is_aborted_unless_it_is_a_live_tail(live: bool, before: bytes) -> None:
-    """A reader that stops in the middle of a page must not hold the page in memory indefinitely. A tail may wait.
+    """A client that stops reading must not keep a page in the node's memory indefinitely. Only a live tail may stall.
 
-    This also applies after a live response has ended on the same connection.
+    A page is aborted even if the same connection carried a live response earlier.
     """
 
     async def respond(request: web.BaseRequest) -> web.StreamResponse:

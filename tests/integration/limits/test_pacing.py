@@ -28,7 +28,7 @@ from tests.support.simulation.seeds import quick_first
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
 PAGE = 8_000_000
-"""More bytes than the kernel buffers for both ends of a connection."""
+"""A page size that exceeds the socket buffers of both ends of a connection together."""
 SMALL_PAGES = {"limits.page_bytes": PAGE}
 NDJSON = b"Accept: application/x-ndjson\r\n"
 
@@ -61,7 +61,10 @@ async def ask(
 async def test_unread_responses_block_further_large_responses_but_not_small_ones(
     tmp_path: Path, headers: bytes
 ) -> None:
-    """With four pages in flight, another large response is refused before it begins. Started responses complete."""
+    """Unread responses may hold up to four pages of memory.
+
+    A further large response is refused before it begins. Responses that have begun are completed.
+    """
     async with running_node(tmp_path, SMALL_PAGES) as node, AsyncExitStack() as stack:
         await large_stream(node)
         statuses, taken = [], []
@@ -99,7 +102,7 @@ async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> 
 
 
 async def test_a_large_response_is_written_in_parts() -> None:
-    """Unread bytes stay counted in the budget, and are not copied into the connection's buffer."""
+    """Unsent bytes keep counting towards the memory limit for responses, and are not copied into the send buffer."""
     budget = ByteBudget(Limits())
     protocols: list[Connection] = []
 
@@ -154,7 +157,8 @@ async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(
         refused = await node.call("GET", "/v1/streams/s/snapshots")
         assert (refused.status, refused.code) == (400, "invalid-request")
         assert (refused.json["versions"], refused.json["limit"]) == ([0, 1, 2], PAGE)
-        async with shoal.connect(node.url) as store:  # the client returns all, like an embedded store
+        # Like an embedded store, the client lists all snapshots.
+        async with shoal.connect(node.url) as store:
             assert [each.version for each in await store.snapshots.list("s")] == [0, 1, 2]
         assert (await node.call("GET", "/v1/streams/s/snapshots/1")).status == 200
         assert (await node.call("DELETE", "/v1/streams/s/snapshots/1")).status == 204
@@ -249,7 +253,7 @@ async def test_an_event_over_the_size_limit_is_refused_with_its_pointer(
 
 
 async def test_the_queue_of_large_bodies_is_limited() -> None:
-    """Large bodies are parsed one at a time on a thread. Those that exceed the budget are refused."""
+    """Large bodies are parsed one at a time on a thread. A body is refused if too many bytes are already queued."""
     reader = BodyReader(Limits(body_bytes=100), 1)
     gate = threading.Event()
     waiting = [asyncio.create_task(reader.in_thread(lambda raw: gate.wait(), b"x" * 100)) for _ in range(4)]

@@ -242,7 +242,7 @@ def an_endless_condition(monkeypatch):
 
 
 async def test_appends_do_not_wait_for_readers(tmp_path):
-    """Heads and conditions are looked up on threads of their own."""
+    """An append looks up stream versions and checks its condition on threads that readers do not use."""
     async with opened(small(tmp_path, StoreConfig("main", reader_pool_size=2))) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(1))

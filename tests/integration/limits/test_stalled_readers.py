@@ -28,7 +28,7 @@ STREAM, ALL, PUSH = "/v1/streams/s", "/v1/events", "/v1/subscriptions/jobs/event
 
 
 class Stalls:
-    """Counts the live responses that wait for their clients after their events were dropped."""
+    """Counts the live responses that have freed their buffered events and are waiting for the client to read."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -43,7 +43,7 @@ class Stalls:
 
 @pytest.fixture
 def stalls(monkeypatch: pytest.MonkeyPatch) -> Stalls:
-    """The budget is used up, so a response drops its events as soon as its socket is full."""
+    """Allows live responses no buffer memory, so that each frees its events as soon as its socket is full."""
     monkeypatch.setattr(pacing, "_LIVE_BYTES", 0)
     found, writable = Stalls(), Connection.writable
 
@@ -150,7 +150,7 @@ async def test_stalled_readers_hold_no_events_and_delay_nobody(tmp_path: Path, s
 async def test_an_event_that_is_deleted_while_half_sent_ends_the_connection(
     tmp_path: Path, stalls: Stalls, path: str
 ) -> None:
-    """The part that was already sent must not be continued with another event."""
+    """Otherwise the client would receive the start of the deleted event, followed by bytes of another event."""
     async with running_node(tmp_path, SETTINGS) as node:
         await fill(node, 1, 2_000_000)
         await subscribe(node, "jobs")

@@ -174,7 +174,10 @@ async def test_a_silent_node_is_forgotten() -> None:
 
 
 async def test_the_address_of_a_node_with_the_same_name_is_tried_until_it_is_silent() -> None:
-    """TLS identifies the other node. The address in a node's own beacon is not tried."""
+    """A beacon with this node's name and another address may come from a copy of this node.
+
+    That address is dialled, so that TLS can identify the sender. The node's own address is not dialled.
+    """
     node = DiscoveryNode(cluster_config(free_port()), "one")
     for address in ("one:4590", "copy:4590"):
         node.discovery.receive_datagram(encode(Beacon("reef", "one", (address,), 1, 7), SECRET))

@@ -95,7 +95,7 @@ async def test_the_same_node_may_retry_when_the_response_was_lost(
 ) -> None:
     token = await token_of(issuer)
     await enrol([issuer.address], token, tmp_path / "new", "board")
-    (tmp_path / "new" / CERTIFICATE_FILE).unlink()  # Simulate a power cut before it was written.
+    (tmp_path / "new" / CERTIFICATE_FILE).unlink()  # Simulate a power cut before the certificate was saved.
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
 
 
@@ -255,7 +255,7 @@ async def test_a_bad_frame_closes_the_connection_without_a_response(
     asker = await Asker.call(issuer.address, joining_context())
     await receive(asker.reader, Offer)
     asker.writer.write(frame)
-    async with asyncio.timeout(TURN_S / 2):  # It closes well before the timeout.
+    async with asyncio.timeout(TURN_S / 2):  # The server must close well before its timeout.
         assert await asker.rest() == b""
     await until(lambda: not issuer.enroller._serving)
 
@@ -296,7 +296,7 @@ async def test_concurrent_enrolments_are_limited(issuer: EnrolmentServer, tmp_pa
 async def test_a_client_that_fails_too_often_is_blocked_until_the_next_minute(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
-    await until(lambda: issuer.sleeps.waiting)  # The first minute has begun.
+    await until(lambda: issuer.sleeps.waiting)  # The server has started its one-minute timer.
     request = make_request("board", make_key())
     for _ in range(5):
         assert (await asked(issuer, Join(b"guess", "board", request))).reason == "unknown-token"
@@ -334,7 +334,10 @@ async def test_a_token_is_not_sent_to_another_authority(issuer: EnrolmentServer,
 async def test_a_node_without_the_authoritys_key_cannot_impersonate_it(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
-    """A removed or stolen node has a certificate and may replay an offer, but it is still not trusted."""
+    """A removed or stolen node has a certificate and can replay the authority's first message (the offer).
+
+    The joining node must still not trust it.
+    """
     token = await token_of(issuer)
     asker = await Asker.call(issuer.address, joining_context())
     offer = await receive(asker.reader, Offer)

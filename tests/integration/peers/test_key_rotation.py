@@ -150,7 +150,7 @@ async def watch(directory: Path, use: Callable[[TlsIdentity], None], sleeps: Sle
 
 
 class Watched:
-    """A key watch that polls only when the test asks it to."""
+    """Watches a node's key files, but polls them only when the test calls `poll`."""
 
     def __init__(self, directory: Path) -> None:
         self.loaded: list[TlsIdentity] = []

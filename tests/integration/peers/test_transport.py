@@ -390,7 +390,10 @@ async def test_a_failed_accept_is_retried(
 
 
 async def test_a_connection_that_completes_after_closing_is_ended(cluster: PeerNetwork) -> None:
-    """Otherwise it keeps responding to pings, and the peer takes the reopened node for a copy."""
+    """Otherwise the connection would keep responding to pings.
+
+    When the node reopens, its peer would then see two nodes with the same identity.
+    """
     one, two = await cluster.pair()
     await one.transport.close()
     link = await one.transport._connect(two.address, "two")

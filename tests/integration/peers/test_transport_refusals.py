@@ -150,7 +150,7 @@ async def test_a_stranger_is_logged_once_and_backs_off(
 async def test_a_repeatedly_refused_peer_is_logged_once(
     cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A node with a new card trusts the member, but the member refuses connections in both directions."""
+    """The new node trusts the member, but the member does not trust the new node. Both keep dialling each other."""
     new, member = await cluster.node("new"), await cluster.node("member")
     new.admit(member)
     with caplog.at_level(logging.INFO, "shoal.transport"):
@@ -226,7 +226,7 @@ async def test_a_certificate_of_another_authority_is_refused(cluster: PeerNetwor
 
 
 async def test_an_expired_certificate_is_accepted(cluster: PeerNetwork, tmp_path: Path) -> None:
-    """A board without a clock may have any date, so membership decides and the validity period is ignored."""
+    """A board without a clock may have any date, so the validity period is ignored. The peer must still be a member."""
     one, two = await expired(cluster, tmp_path, "one"), await expired(cluster, tmp_path, "two")
     one.admit(two)
     two.admit(one)
@@ -476,7 +476,7 @@ async def test_connections_per_host_and_second_are_limited_except_for_trusted_pe
 async def test_a_caller_that_keeps_its_side_open_does_not_block_shutdown(
     cluster: PeerNetwork,
 ) -> None:
-    """When a handshake is abandoned, asyncio closes the connection twice, after which it cannot be aborted."""
+    """When a handshake is abandoned, asyncio closes the connection twice. The connection then cannot be aborted."""
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
     await until(lambda: two.transport._links)

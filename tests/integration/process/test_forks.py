@@ -131,7 +131,7 @@ for store in (shoal.sync.open(data_dir=directory), shoal.sync.connect(url)):
 
 
 async def test_a_client_made_before_the_fork_serves_each_worker(tmp_path: Path) -> None:
-    """Pre-fork servers load a program in this way. The client connects on its first call, so nothing is shared."""
+    """Pre-fork servers create the client before they fork. It connects on first use, so workers share no connection."""
     script = """
 store = shoal.connect(url)
 

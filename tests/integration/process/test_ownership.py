@@ -97,7 +97,7 @@ def test_created_parent_directories_belong_to_the_user_too(place: Path) -> None:
 def test_an_unreadable_file_is_reported_with_the_command_that_fixes_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An earlier release left such files when it ran as root."""
+    """When an earlier release ran as root, it left files that the node's own user cannot read."""
     issue(make_ca("reef"), "board-1", tmp_path)
     TokenFile(tmp_path).add("read")
 

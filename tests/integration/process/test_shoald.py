@@ -258,7 +258,7 @@ def test_only_loopback_hosts_are_recognised_as_loopback(host: str, expected: boo
 def test_an_unknown_variable_is_mentioned(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The variable does not prevent the node from starting, because another program may have set it."""
+    """An unknown `SHOAL_` environment variable does not prevent startup, because another program may have set it."""
     monkeypatch.setenv("SHOAL_NONSENSE", "1")
     ran: list[Any] = []
     monkeypatch.setattr("shoal.server.shoald.run", lambda config: ran.append(config) or 0)

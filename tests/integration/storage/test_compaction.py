@@ -36,7 +36,10 @@ def _quick_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def as_the_first_release_made_them(directory: Path) -> None:
-    """Turns off auto-vacuum, as in the first release. The store `own` keeps it, like a store created later."""
+    """Turns off auto-vacuum, which the first release did not use.
+
+    The store `own` is skipped, and so stands for a store that a later release created.
+    """
     for path in (path for path in directory.rglob("*.db") if "own-" not in path.name):
         connection = apsw.Connection(str(path))
         for sql in ("journal_mode=DELETE", "auto_vacuum=NONE"):
@@ -110,7 +113,7 @@ async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path
 
 
 async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path) -> None:
-    """Each commit writes to the flash, and a small amount of free space in an old file cannot be released."""
+    """Each commit wears the flash, and a file without auto-vacuum cannot release a small amount of free space."""
     async with filled(with_own_directory(tmp_path)) as node:
         streams, database = node.store("main").streams, node._engine.stores["main"].db
         await streams.append("some", ANY_VERSION, events(700, size=PAD))
@@ -211,7 +214,7 @@ async def test_a_failed_copy_changes_nothing(
 
 
 async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the copy would permanently use space that the databases may need to open."""
+    """Otherwise the partial copy would occupy disk space forever, and the databases might lack the space to open."""
     config = with_own_directory(tmp_path)
     copied = asyncio.Event()
     async with filled(config) as node:
@@ -247,7 +250,7 @@ async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: 
 async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """While the old files exist, startup installs the copy again and applies the newer journal entries."""
+    """If startup still finds the old files, it installs the compacted files again and replays the newer entries."""
     remove_old, cut = Copy.remove_old, asyncio.Event()
     live: dict[str, Any] = {}
     async with filled(with_own_directory(tmp_path / "board")) as node:
@@ -327,7 +330,7 @@ async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
 async def test_an_import_from_another_node_waits_for_a_running_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The imported databases and the compacted copy would both be the next generation."""
+    """Otherwise the import and the compaction would both write into the next database directory."""
     making, make = asyncio.Event(), Copy.make
     async with filled(with_own_directory(tmp_path)) as node:
         loop = asyncio.get_running_loop()
@@ -343,7 +346,8 @@ async def test_an_import_from_another_node_waits_for_a_running_compaction(
         async with asyncio.timeout(30):
             await making.wait()
         importer = await asyncio.to_thread(node.make_importer)
-        assert importer._incoming.replaces == node._engine.directory.name  # It does not replace the copy.
+        # The original, not the compacted copy.
+        assert importer._incoming.replaces == node._engine.directory.name
         await asyncio.to_thread(importer.close)
         await commit(node)
         assert (await asyncio.to_thread(node.make_importer)).cursor  # The import can be repeated.

@@ -266,7 +266,8 @@ async def test_verify_finds_a_changed_catalogue_and_startup_repairs_it(tmp_path)
     path.write_bytes(whole)
     assert verify(tmp_path).ok
     connection = apsw.Connection(str(path))
-    connection.execute("DELETE FROM store")  # Undetected, this would get the store's file removed.
+    # If startup trusted the empty table, it would delete the store's file.
+    connection.execute("DELETE FROM store")
     connection.close()
     async with opened(small(tmp_path), inline_dependencies()) as node:
         assert await everything(node) == live

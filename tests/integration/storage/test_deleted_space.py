@@ -160,7 +160,10 @@ async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
 
 
 async def test_a_full_disk_accepts_appends_again_after_a_delete(tmp_path: Path) -> None:
-    """The disk has space only for the reserve. Free pages in the databases count as the remaining space."""
+    """The disk can hold the file that reserves emergency space, but no more.
+
+    Appends resume because free pages inside the databases count as free space.
+    """
     files = FailingFiles()
     async with opened(
         small(tmp_path, reserve_bytes=4 * SEGMENT), Dependencies(clock=FakeClock(), files=files)

@@ -66,7 +66,10 @@ async def test_appends_are_refused_reads_work_and_recovery_is_automatic(tmp_path
 
 
 async def test_a_delete_uses_the_reserve_when_no_space_is_free(tmp_path):
-    """The delete needs a new journal segment, and releasing the reserve frees the space for it."""
+    """The delete needs a new journal segment.
+
+    The node makes room by removing the file that reserves emergency space.
+    """
 
     class Bounded(FailingFiles):
         def allocate(self, fd, size):
@@ -111,7 +114,7 @@ async def test_events_removed_from_under_a_subscription_are_recorded_on_a_full_d
         files.free = 0
         stored = await append_until_full(store)
         await store.streams.scavenge("s", keep_versions=1, require_snapshot=False, force=True)
-        # This holds even while that stream is in memory.
+        # Clients cannot append to `$retention`, even while that stream is cached in memory.
         with pytest.raises(InvalidRequest, match="only the store writes"):
             await store.streams.append("$retention", ANY_VERSION, events(1))
     async with opened(small(tmp_path)) as node:
@@ -180,7 +183,10 @@ class FullVFS(apsw.VFS):
 
 
 class FullFile(apsw.VFSFile):
-    """Fails only writes to the write-ahead log, because SQLite does not report errors while it closes a file."""
+    """A file whose writes fail on a full disk, but only if it is the write-ahead log.
+
+    Writes to other files succeed, because SQLite does not report errors while it closes a file.
+    """
 
     def __init__(self, vfs, name, flags):
         self._vfs = vfs
@@ -254,7 +260,7 @@ def _also_first(first, second):
 
 
 async def test_nothing_is_appended_while_the_reserve_cannot_be_allocated(tmp_path, caplog):
-    """Otherwise SQLite could run out of space with no reserve left to release."""
+    """The reserve is a file that the node removes to free space. Without it, SQLite could run out of space for good."""
     files = FailingFiles()
     files.free = 5 * SEGMENT
     caplog.set_level("INFO")
@@ -446,7 +452,7 @@ def _fill(directory, files, mounted):
 
 
 async def test_a_node_starts_on_a_full_disk(tiny_disk):
-    """Startup uses the space of the reserve, and the stored events can be read."""
+    """Startup frees the space that was reserved for a full disk, and the stored events can be read."""
     directory, mounted = tiny_disk
     files = FailingFiles()
     config = small(directory / "data", reserve_bytes=8 * SEGMENT)

@@ -138,7 +138,7 @@ async def test_calls_on_a_store_that_is_being_dropped_succeed_or_raise_a_shoal_e
 
 async def test_concurrent_drops_remove_a_store_once_and_close_its_resources(tmp_path):
     async with opened(small(tmp_path)) as node:
-        for consumed in (False, True):  # With a consumer, the drop has to wait partway through.
+        for consumed in (False, True):  # Closing a consumer suspends the drop, so the drops interleave.
             store = await node.create_store("extra")
             await store.streams.append("s", NO_STREAM, events(1))
             await store.subscriptions.create("all", None, "sub")
@@ -273,7 +273,7 @@ async def test_closing_twice_is_harmless_and_later_calls_are_refused(tmp_path):
 
 
 async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_meanwhile(tmp_path):
-    """The read's snapshot may be older than the commit that removes the delete from memory."""
+    """A read may get a SQLite snapshot from before the delete was committed, while the commit clears it from memory."""
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         await store.streams.append("s", NO_STREAM, events(5))
@@ -282,7 +282,7 @@ async def test_a_read_that_starts_after_a_delete_sees_it_even_if_sqlite_commits_
         context = store._context
 
         class Slow:
-            """Returns rows from before the commit, after the event loop has processed that commit."""
+            """A reader that runs its query, lets the node commit, and only then returns the outdated rows."""
 
             def __getattr__(self, name):
                 return getattr(context.reader_before, name)

@@ -1,8 +1,8 @@
 """After a power cut at any point, everything acknowledged is stored once and nothing is stored in part.
 
-A node's run is recorded and cut at every write, sync and rename (docs/design/testing.md). The real code
-recovers each image with SQLite's own VFS, and the result is compared with the uninterrupted run.
-SHOAL_POWER_CUT_IMAGES sets the number of images. The default is a small sample.
+A node's run is recorded, and a power cut is simulated at every write, sync and rename (docs/design/testing.md). Each
+cut gives a disk image. The real code recovers each image with SQLite's own VFS, and the result is compared with the
+uninterrupted run. SHOAL_POWER_CUT_IMAGES sets the number of images. The default is a small sample.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ from tests.support.simulation.seeds import FIRST_SEED, in_soak
 IMAGES = int(os.environ.get("SHOAL_POWER_CUT_IMAGES", "80"))
 SEEDS = range(FIRST_SEED + 1, FIRST_SEED + (9 if IMAGES >= 400 else 3))
 SECOND_CUT_SHARE = 0.25
-"""The share of images in which power is cut a second time, during recovery or soon after."""
+"""The share of test cases in which the power is cut a second time, during recovery or soon after."""
 
 
 @pytest.fixture(scope="module")
 def pool() -> Iterator[ProcessPoolExecutor]:
     """Separate processes, because a recorded run uses one thread and blocks its event loop.
 
-    The store assigns streams to writer partitions by `hash`. It is fixed, so that a seed determines the log.
+    The store assigns streams to writer partitions by `hash`. PYTHONHASHSEED is fixed, so that the same test seed always
+    writes the same log.
     """
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONHASHSEED", "0")
@@ -48,7 +49,7 @@ def pool() -> Iterator[ProcessPoolExecutor]:
 
 
 def jobs() -> list[Job]:
-    """Gives every seed the same share of the images, rounded up."""
+    """Returns one job for each seed. The jobs divide the `IMAGES` power cuts equally, rounded up."""
     share = -(-IMAGES // len(SEEDS))
     again = round(share * SECOND_CUT_SHARE / IMAGES_AFTER)
     return [Job(seed, max(1, share - again * IMAGES_AFTER), again) for seed in SEEDS]
@@ -72,7 +73,7 @@ def test_no_power_cut_loses_doubles_or_splits_what_was_acknowledged(
 
 
 def assert_coverage(outcomes: list[Outcome]) -> None:
-    """Checks that the recorded runs exercised everything that the images are meant to cover."""
+    """Checks that the recorded runs contain every kind of operation that the power cuts are meant to interrupt."""
     facts: Counter[str] = Counter()
     for outcome in outcomes:
         facts.update(outcome.facts)
@@ -114,7 +115,7 @@ def test_the_same_seed_writes_the_same_log(pool: ProcessPoolExecutor) -> None:
 
 
 def test_bytes_left_by_a_torn_batch_do_no_harm_later(tmp_path: Path) -> None:
-    """A batch may lose its first sector and keep later ones. The segment is then appended to and completed."""
+    """A torn batch may lose its first sector and keep later ones. After recovery, the test fills the same segment."""
     disk = PowerCutDisk(tmp_path / "live")
     journal = open_at(disk.files, disk.root)
     journal.append_records([(Kind.NORMAL, 1, 1, b"a" * 400)])

@@ -1,4 +1,7 @@
-"""A power cut at any write, sync, rename or unlink of an install leaves the old or the new state, never a mixture."""
+"""A power cut while a Raft snapshot is installed leaves the old state or the new state, never a mixture.
+
+The power may fail at any write, sync, rename or unlink.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from tests.support.simulation.seeds import FIRST_SEED, quick_first
 
 IMAGES = int(os.environ.get("SHOAL_POWER_CUT_INSTALL_IMAGES", "45"))
 ENOUGH = 300
-"""Enough images to detect a broken rule. The search ends at the first failure."""
+"""The number of simulated power cuts that suffices to detect an injected bug. The search ends at the first failure."""
 SCENARIOS = {
     "another log": (False, False),
     "a log that goes on": (True, False),
@@ -42,13 +45,16 @@ def path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def last_part(log: WriteLog) -> list[int]:
-    """The cut points after all data has been received."""
+    """The points in `log` at which the power can be cut after the whole snapshot has been received."""
     fed = next(n for n, entry in enumerate(log.entries) if isinstance(entry, Mark) and entry.value == FED)
     return [cut for cut in log.cuts() if cut >= fed]
 
 
 def every_image(installed: Installed, target: Path, count: int) -> Iterator[Image]:
-    """Cuts a third of the images anywhere and the rest in the last part, each with its own random outcomes."""
+    """Yields disk images after simulated power cuts, each with its own random seed.
+
+    A third of the cuts fall anywhere in the run. The others fall after the whole snapshot has been received.
+    """
     yield from images(installed.log, target, count // 3, seed=FIRST_SEED + 1)
     cuts, late = last_part(installed.log), count * 2 // 3
     for number in range(late):
@@ -56,7 +62,7 @@ def every_image(installed: Installed, target: Path, count: int) -> Iterator[Imag
 
 
 def cut_everywhere(installed: Installed, target: Path, count: int) -> Counter[str]:
-    """Checks every image, and counts how many have the old and the new state."""
+    """Checks the disk after `count` simulated power cuts. Returns how often the old and the new state were found."""
     seen: Counter[str] = Counter()
     for number, image in enumerate(every_image(installed, target, count)):
         try:
@@ -122,7 +128,7 @@ _replace = Journal._replace
 @pytest.mark.parametrize("mutant", ["names not synced", "the journal before the word", "the vote forgotten"])
 @pytest.mark.soak
 def test_a_broken_rule_is_found(path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
-    """Proves that the check of the images can fail."""
+    """Injects a bug into the install, to prove that the power cut test can fail."""
     with monkeypatch.context() as patch:
         match mutant:
             case "names not synced":

@@ -1,4 +1,4 @@
-"""Each named private document is saved separately, and the migration from the shared document loses nothing."""
+"""Each item of a `PrivateCollection` is saved separately. Migrating from one document for all items loses nothing."""
 
 from __future__ import annotations
 

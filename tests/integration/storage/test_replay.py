@@ -1,4 +1,4 @@
-"""A killed node repeats its decisions on replay: the same entries give the same results on every code path."""
+"""A killed node that replays its journal gets the same result for each command as it did originally."""
 
 from __future__ import annotations
 
@@ -172,7 +172,7 @@ async def do(store: Any, command: Any) -> Any:
 
 
 def for_current_state(store: Any, command: Any) -> Any:
-    """Adapts a command to the subscription's current generation and to the events that exist."""
+    """Makes a command valid: sets the subscription's current `life`, and drops positions after the store's head."""
     known = store._context.memory.subscriptions.get(command.name)
     command = structs.replace(command, life=known.life if known else 0)
     if isinstance(command, Settle):

@@ -27,7 +27,7 @@ from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.nodes import FailingFiles, everything, opened, small
 
 LAST_CUTS = 15
-"""The number of final cut points, during which the restore becomes complete."""
+"""How many of the last possible power cuts are always tested. The restore becomes complete within these steps."""
 
 
 class Saved(NamedTuple):
@@ -156,7 +156,7 @@ def test_after_any_failed_file_operation_the_same_command_completes_the_restore(
             with pytest.raises(StorageError, match="run the same `shoal restore` once more"):
                 verify(config.data_dir)
         if failures % (5 * step) == 0 or state == FIRST_GENERATION:
-            if state != FIRST_GENERATION:  # Otherwise only the final sync has failed.
+            if state != FIRST_GENERATION:  # Repeat the restore, unless only its final sync failed.
                 fill_directory(saved, config)
             assert content_of(config) == saved.content
         failures += step
@@ -174,7 +174,7 @@ def test_a_disk_that_is_too_small_is_reported_before_it_fills_up(saved: Saved, t
 
 @pytest.mark.parametrize("count", [15, pytest.param(500, marks=pytest.mark.soak)])
 def test_a_restore_survives_a_power_cut_at_any_point(saved: Saved, scratch: Path, count: int) -> None:
-    """The restore is either complete, or the same command completes it."""
+    """After the power cut, either the restore is complete or running the same command again completes it."""
     disk = PowerCutDisk(scratch / "live")
     config = small(disk.root / "data")
     disk.files.mkdir(config.data_dir)

@@ -1,4 +1,4 @@
-"""Removal by age across restarts and with wrong clocks, and the notes that explain why it waits."""
+"""Removing events by age across restarts and with wrong clocks. If removal is delayed, the node explains why."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def dated(*days: float) -> list[NewEvent]:
 
 
 async def after_a_night(data_dir: Path, ahead_ms: int) -> int:
-    """The number of events that a node would remove 23 hours after a restart."""
+    """Starts a node, lets it run for 23 hours, and returns the number of events that retention would then remove."""
     clock = FakeClock(START_US + (DAY_MS + ahead_ms) * 1_000)
     async with opened(small(data_dir), Dependencies(clock=clock)) as node:
         clock.advance(23 * HOUR_MS)
@@ -65,7 +65,8 @@ async def test_an_event_time_in_the_future_does_not_block_removal(tmp_path: Path
         dry = await store.streams.scavenge(
             "s", before=START_US + DAY_US, require_snapshot=False, dry_run=True
         )
-        assert dry.events == 2  # Until the clock is steady, only the implausible time is overridden.
+        # The event dated 26,000 days ahead does not block removal, but the one at day 20 does.
+        assert dry.events == 2
         clock.advance(31 * DAY_MS)
         await store.streams.append("s", ANY_VERSION, dated(26_000, -1, -1))
         plan = await store.retention.set("s", max_age_ms=30 * DAY_MS)

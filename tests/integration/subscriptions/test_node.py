@@ -315,7 +315,7 @@ async def test_idle_subscriptions_release_their_dispatchers(tmp_path):
 
 
 async def test_a_selector_of_level_1_stays_the_same_subscription(tmp_path, monkeypatch):
-    """Level 1 stores the selector's numbers as doubles, while the program that created it sends more digits."""
+    """Feature level 1 rounds a selector's numbers to doubles. The unrounded selector must still count as equal."""
     selector = {"n": Decimal("0.1234567890123456789")}
     monkeypatch.setattr(feature_level, "LATEST_LEVEL", 1)
     async with opened(small(tmp_path)) as node:

@@ -1,4 +1,4 @@
-"""Consumer calls that are in flight while something else happens to their subscription, on a real node."""
+"""Pulls, pushes and acks that are in flight while their subscription changes, on a real node."""
 
 from __future__ import annotations
 
@@ -208,7 +208,7 @@ async def test_redelivered_batches_are_limited_in_bytes(node, subscriptions, mon
         assert sum(len(event.data_raw) for event in batch) <= 16_000
         await subscriptions.ack_leases("sub", leases(batch))
     stats = await subscriptions.stats("sub")
-    assert (stats.delivered, stats.redeliveries) == (18, 8)  # events cut from a batch were never delivered
+    assert (stats.delivered, stats.redeliveries) == (18, 8)  # events that did not fit a batch are not counted
     assert [at for batch in found for at in places(batch)] == list(range(1, 11))
     assert (await subscriptions.get("sub")).checkpoint == 10
 

@@ -1,4 +1,4 @@
-"""When a subscription stores lazy acks, what happens to its leases on shutdown, and which lag it reports."""
+"""Tests the deferred storing of acks, the handling of leases on shutdown, and the lag that a subscription reports."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ async def test_events_read_while_the_store_closes_are_not_delivered(node, subscr
 async def test_stats_without_a_consumer_scan_a_limited_number_of_positions_per_call(
     node, subscriptions, monkeypatch, stored
 ):
-    """The metrics report the lag that the latest call found."""
+    """The metrics report the lag that the latest call of `stats` computed."""
     monkeypatch.setattr(subscriptions_module, "SCAN_LIMIT", 100)
     await append(node, 250)
     await subscriptions.create("event_payload", {"n": -1}, "sub")

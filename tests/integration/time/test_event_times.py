@@ -1,4 +1,4 @@
-"""Events keep the best known time at which they happened, even if the clock was wrong before."""
+"""An event records the best known time at which it happened, even if earlier events were stamped by a wrong clock."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DAY_US = 86_400_000_000
 
 
 async def appended(node: Node) -> Event:
-    """An event that happens now."""
+    """Appends an event without a time of its own, and returns the event as it was stored."""
     streams = node.store("main").streams
     return await streams.read_event("s", (await streams.append("s", ANY_VERSION, events(1))).version)
 

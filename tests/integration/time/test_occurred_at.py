@@ -1,4 +1,4 @@
-"""Event times in files of feature level 1, after the level is raised, after a crash, in backups and when damaged."""
+"""Event times stay correct when the feature level is raised, after a crash and in backups. Damage is detected."""
 
 from __future__ import annotations
 

@@ -28,7 +28,7 @@ def payload(
 
 
 def batch(payloads: list[bytes], first: int = 1) -> bytes:
-    """The records of a log from the number `first` on."""
+    """Encodes a batch. `payloads` is the whole log, and the batch starts at record number `first`."""
     crcs, records = [0], []
     for seq, each in enumerate(payloads, 1):
         crcs.append(crc32(struct.pack("<I", seq) + each, crcs[-1]))
@@ -46,7 +46,7 @@ class Ack(NamedTuple):
 
 
 class Sender:
-    """One log of a device."""
+    """Sends the requests of one device. Each instance has its own log id."""
 
     def __init__(self, node: HttpNode, name: str = "pump", parent: str = "00" * 8) -> None:
         self.http, self.name, self.parent = node, name, parent

@@ -22,7 +22,7 @@ from shoal.types import ANY_VERSION
 
 
 class SequencerHarness:
-    """Fakes consensus, the applier and the fetcher. Its database consists of the changes that were applied."""
+    """Fakes a sequencer's consensus, applier and database reads. The fake database consists of the applied changes."""
 
     def __init__(self, name: str = "board", send: Callable[[str, Any], bool] = lambda *_: False) -> None:
         self.clock = FakeClock()
@@ -34,7 +34,7 @@ class SequencerHarness:
         self.ids: dict[tuple[str, Any], StoredId] = {}
         self.searches: list[Search] = []
         self.found: list[Any] = []
-        """The results of successive searches: a hit, None, an error, or a future of one of these."""
+        """What successive calls of `first_match` produce: a match, None, an error, or a future of one of these."""
         self.backlog = 0
         self.role, self.serves, self.leader, self.term = "leader", True, name, 1
         self.index = 0
@@ -79,7 +79,7 @@ class SequencerHarness:
     async def first_match(self, search):
         self.searches.append(
             structs.replace(search, hidden=dict(search.hidden))
-        )  # Copied, since it changes later.
+        )  # Copy `hidden`, because it is modified later.
         found = self.found.pop(0)
         if isinstance(found, asyncio.Future):
             found = await found

@@ -31,7 +31,7 @@ def _read_until(descriptor, text):
 
 
 def damaging(text: bytes, damaged: bytes, times=1):
-    """A line that changes `text` the first `times` times that it passes."""
+    """Return a filter for serial data that replaces the first `times` occurrences of `text` with `damaged`."""
 
     def carry(data: bytes) -> bytes:
         nonlocal times
@@ -45,9 +45,10 @@ def damaging(text: bytes, damaged: bytes, times=1):
 
 @contextmanager
 def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
-    """Yield the port of a REPL whose files are in `flash`. The unix port exits when it is restarted.
+    """Yield the serial port of a MicroPython REPL whose files are in `flash`.
 
-    With `running`, it first runs main.py, whose application has to print "running".
+    Restarting the device ends the MicroPython process. With `running`, the process first runs main.py, whose
+    application has to print "running".
     """
     flash.mkdir(exist_ok=True)
     with terminal() as (host, port), terminal() as (device, console):

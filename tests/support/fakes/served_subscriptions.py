@@ -52,7 +52,10 @@ def set_aside(position: int) -> ParkedEvent:
 
 
 class ScriptedSubscriptions:
-    """`calls` records the calls, which raise `fail` if it is set. `events` and `batches` are delivered."""
+    """Fake subscriptions that deliver `events` and `batches`.
+
+    Each call is recorded in `calls`, and raises `fail` if `fail` is set.
+    """
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []

@@ -11,7 +11,7 @@ _EIO = -5
 
 
 class Flash:
-    """A block device. `with flash:` mounts it, formats it if it is new, and makes it the working directory."""
+    """A block device, formatted unless `image` is given. `with flash:` mounts it and makes it the working directory."""
 
     def __init__(self, blocks=32, progsize=32, image=None):
         self.data = bytearray(image or _ERASED * blocks)
@@ -57,7 +57,8 @@ class Flash:
 def power_cuts(flash, workload, observe=lambda: None, quarters=(0, 1, 2, 4)):
     """Run `workload()` once on `flash`, then yield (flash after a cut, what `observe()` returned at that time).
 
-    Every program and erase is cut once for each of `quarters`: that many quarters of it reach the flash.
+    The power is cut during every write and every erase, once for each number in `quarters`. The number says how many
+    quarters of the operation reach the flash.
     """
     image = bytearray(flash.data)
     writes = []

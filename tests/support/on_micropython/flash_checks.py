@@ -21,8 +21,12 @@ def _data(delivered, event_type):
 
 
 def cut_log(progsize, segment_bytes, per_sync, syncs):
-    """Cut the power at every write of appending, dropping, trimming and diverging. Returns the number of cuts."""
-    # The first and the last record that must be present, and the oldest valid index of `ids`.
+    """Cut the power at every write while a log appends, removes segments and changes its id.
+
+    Returns the number of cuts.
+    """
+    # What must survive a cut: the first and the last record number, and the index in `ids` of the oldest log id that is
+    # still acceptable.
     required = [1, 0, 0]
     ids = []
     per_segment = (segment_bytes - 4) // 46
@@ -105,5 +109,5 @@ def emit_through(trouble, full):
         delivered += drain(device.log)
     boots = 1 if trouble == "errors" else 2
     lost = sum(report["count"] for report in _data(delivered, b"device.dropped"))
-    lost += delivered[-1][0] - len(delivered)  # the gaps, which a node reports
+    lost += delivered[-1][0] - len(delivered)  # missing record numbers, which a node reports as gaps
     return _data(delivered, b"reading"), lost - (boots - len(_data(delivered, b"device.booted")))

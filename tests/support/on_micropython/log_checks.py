@@ -11,7 +11,7 @@ def payload(number, size=8):
 
 
 def take(log):
-    """Return the next batch as ([(number, payload)], the mark that a node would respond with)."""
+    """Return the next batch as [(number, payload)], and the (last number, checksum) that a node would acknowledge."""
     first, count, crc, data = log.batch()
     found = []
     for seq in range(first, first + count):
@@ -51,7 +51,10 @@ def restore(image, changes=()):
 
 
 def _six_records():
-    """Segments 1 and 4, each with a header of 4 bytes and three records of 14."""
+    """Write six records, and return the log's id and files.
+
+    The two segments start at records 1 and 4. Each has a 4-byte header and three 14-byte records.
+    """
     log = Log("log", segment_bytes=46)
     log.append([payload(seq) for seq in range(1, 7)])
     log.save()
