@@ -264,19 +264,19 @@ class Gateway:
     async def record_snapshot(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
+        source_uuid: str,  # noqa: ARG002 - part of the erl-esdb signature
         stream_id: str,
         version: int,
         data: Any,
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
-        """Save the state of a stream at `version` with `snapshots.save`. `source_uuid` is ignored."""
+        """Save the state of a stream at `version`, using `snapshots.save`. `source_uuid` is ignored."""
         await self.store(store_id).snapshots.save(stream_id, version, data, metadata)
 
     async def read_snapshot(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
+        source_uuid: str,  # noqa: ARG002 - part of the erl-esdb signature
         stream_id: str,
         version: int,
     ) -> Snapshot:
@@ -286,7 +286,7 @@ class Gateway:
     async def delete_snapshot(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
+        source_uuid: str,  # noqa: ARG002 - part of the erl-esdb signature
         stream_id: str,
         version: int,
     ) -> None:
@@ -296,7 +296,7 @@ class Gateway:
     async def list_snapshots(
         self,
         store_id: str,
-        source_uuid: str,  # noqa: ARG002 - accepted for ported programs
+        source_uuid: str,  # noqa: ARG002 - part of the erl-esdb signature
         stream_id: str,
     ) -> list[Snapshot]:
         """Return the stream's snapshots ordered by version, using `snapshots.list`. `source_uuid` is ignored."""

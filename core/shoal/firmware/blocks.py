@@ -25,7 +25,7 @@ _HEADER: Final = struct.Struct("<8sII")
 
 
 class Card(Protocol):
-    """A memory card, or an image of one. Calls block, and raise OSError."""
+    """A memory card, or an image of one. All methods do blocking I/O and may raise OSError."""
 
     def read(self, offset: int, size: int) -> bytes:
         """Return `size` bytes at `offset`, or fewer at the end of the card."""

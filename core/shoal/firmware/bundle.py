@@ -17,7 +17,10 @@ SIGNATURE_BYTES: Final = 65536
 LENGTH_BYTES: Final = 8
 SLOT_CLASSES: Final = ("boot", "rootfs")
 LEVEL_PREFIX: Final = "feature-level-"
-"""Precedes the feature level in the manifest's `build` field. RAUC 1.8 would not sign a `meta` section."""
+"""The prefix of the feature level, which is stored in the manifest's `build` field.
+
+A `meta` section is not used, because RAUC 1.8 refuses to sign one.
+"""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.
@@ -36,7 +39,10 @@ class SlotImage(NamedTuple):
 
 
 class Bundle(NamedTuple):
-    """The manifest of a bundle. `feature_level` is the newest data format that the bundled firmware can read."""
+    """The manifest of a firmware bundle.
+
+    `feature_level` is the highest feature level (data format version) that the bundled firmware can read.
+    """
 
     compatible: str
     version: str

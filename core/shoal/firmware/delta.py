@@ -21,7 +21,7 @@ from shoal.firmware.layout import MIB
 MAGIC: Final = b"shoal delta 1\n"
 HEADER: Final = struct.Struct(">32s32sIIIII")
 PATCH: Final = struct.Struct(">II")
-"""The header of each patch: the offset of its window in the base, and the length of the patch."""
+"""The header of each patch: the offset of the source bytes in the running images, and the patch's length."""
 SEGMENT_BYTES: Final = 8 * MIB
 WINDOW_BYTES: Final = 16 * MIB
 

@@ -85,9 +85,10 @@ class Install(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class InstallBundle(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Identifies the uploaded bundle to install. `force` installs the bundle even if the board has banned it.
+    """Identifies the uploaded bundle to install.
 
-    If `reboot` is false, the new version is tried at the next `POST /v1/device/reboot`.
+    `force` installs the bundle even if the board has banned it after a failed update. If `reboot` is false, the new
+    version is tried at the next `POST /v1/device/reboot`.
     """
 
     sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)]

@@ -12,7 +12,7 @@ Selector = Literal["u-boot", "tryboot"]
 class Release(msgspec.Struct, frozen=True):
     """A version of the firmware for one kind of board.
 
-    - `built_s`: the Unix timestamp of the firmware's sources. A board never boots with an earlier time.
+    - `built_s`: the Unix timestamp of the firmware's sources. After boot, the board's clock is at least this time.
     - `selector`: the mechanism that chooses the slot to boot.
     - `feature_level`: the highest feature level (data format version) that this firmware can read.
     """
@@ -25,7 +25,7 @@ class Release(msgspec.Struct, frozen=True):
 
     @property
     def compatible(self) -> str:
-        """The name by which RAUC checks whether a bundle fits a board."""
+        """The `compatible` string, which RAUC compares to check that a bundle was built for this kind of board."""
         return f"shoal-{self.board}"
 
 
@@ -39,10 +39,13 @@ class Extent(msgspec.Struct, frozen=True):
 
 
 class ImageManifest(msgspec.Struct, frozen=True):
-    """The content of the `manifest` block. Partition data outside `extents` is never read and need not be written."""
+    """The content of a card's `manifest` block, which describes the firmware image.
+
+    `extents` lists the parts of the partitions that are in use. The other parts need not be written to the card.
+    """
 
     release: Release
     size: int
     extents: tuple[Extent, ...]
     keyring: str = ""
-    """A copy of the certificates that the root file system trusts for updates, in PEM."""
+    """A copy of the certificates (PEM) that this image's firmware uses to verify updates."""

@@ -16,7 +16,10 @@ DataState = Literal["ok", "full", "read-only", "missing"]
 
 
 class CrashNote(msgspec.Struct, frozen=True):
-    """Why the board was reset, with the last log lines. `time_s` is from the board's clock, which may be wrong."""
+    """The reason for a reset of the board, and the last log lines before the reset.
+
+    `time_s` is from the board's clock, which may be wrong.
+    """
 
     reason: str
     version: str
@@ -38,8 +41,9 @@ class ServiceStatus(msgspec.Struct, frozen=True):
 class SystemStatus(msgspec.Struct, frozen=True):
     """The state of a board's operating system.
 
-    `problems` says what is wrong and how to fix it. If `repair` is true, the board has stopped resetting itself and
-    waits for an operator. `store_ready` is true while the store is running and has sent a recent heartbeat.
+    `problems` says what is wrong and how to fix it. If `repair` is true, the board no longer tries to recover by
+    rebooting, and waits for an operator. `store_ready` is true while the store is running and has sent a recent
+    heartbeat.
     """
 
     name: str

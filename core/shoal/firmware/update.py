@@ -7,13 +7,16 @@ from typing import Final, Literal
 import msgspec
 
 TRIAL_S: Final = 600
-"""How long after boot a new version has to prove that it works. Otherwise the board rolls back."""
+"""A new version must prove that it works within this time after boot, or the board rolls back."""
 
 Phase = Literal["idle", "installing", "installed", "trying"]
 
 
 class Firmware(msgspec.Struct, frozen=True):
-    """A version of the firmware. `sha256` is the hash of its bundle, or null if the version was flashed."""
+    """A version of the firmware.
+
+    `sha256` is the hash of the bundle that installed it, or null if the version was flashed directly to the card.
+    """
 
     version: str
     feature_level: int

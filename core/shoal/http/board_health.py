@@ -73,7 +73,7 @@ class BoardClock(msgspec.Struct, frozen=True):
 
     If the leader's clock and the timestamps of new events differ, `disagreement` says why:
 
-    - `order-ahead`: timestamps never decrease, and an earlier event has one in the future. `clock_time` is still right.
+    - `order-ahead`: an earlier event is dated in the future, and timestamps never decrease. `clock_time` is correct.
     - `clock-not-believed`: the clock is not trusted, so it is not used for new events.
     """
 

@@ -30,7 +30,10 @@ from shoal.http.protocol.routing import request_target
 
 CONNECT_S: Final = 3.0
 GRACE_S: Final = 0.5
-"""How long to await a response after the leader steps down, as it does when asked to transfer leadership."""
+"""How long to keep waiting for a response after the leader steps down.
+
+A leader that is asked to transfer leadership steps down before it responds.
+"""
 STALLED_AFTER_S: Final = 1.0
 MOST_STALLED: Final = 16
 """The limit on forwarded responses whose clients have stopped reading. Each uses up to a megabyte of buffers."""
@@ -88,7 +91,8 @@ class _Connector(aiohttp.TCPConnector):
             if self._leader.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
                 return connection
-            # A pooled connection may have been opened before the leader changed its key. If so, try another one.
+            # The certificate check failed. A connection from the pool may predate a change of the leader's key, so in
+            # that case try another connection.
             kept = connection.protocol in self._verified
             connection.close()
             if not kept:
@@ -134,7 +138,10 @@ class LeaderProxy:
         return upstream
 
     async def _exchange(self, call: Call, body: bytes, node_id: str, address: str) -> web.StreamResponse:
-        """Send the request to `node_id`, and await the response while that node leads. Raises like `forward`."""
+        """Send the request to `node_id`, and wait for the response as long as that node is the leader.
+
+        Raises the same errors as `forward`.
+        """
         copying = asyncio.ensure_future(self._copy(call, body, node_id, address))
         moved = asyncio.ensure_future(self._leader.until_other(node_id))
         try:
@@ -256,7 +263,10 @@ class LeaderProxy:
 
 
 def _limit_received(upstream: aiohttp.ClientResponse) -> None:
-    """Shrink the receive buffers of a live response from the leader, since TLS buffers each whole socket read."""
+    """Shrink the receive buffers of a connection that carries a live response from the leader.
+
+    The TLS layer keeps everything that one socket read returns, so large buffers would waste memory.
+    """
     transport: Any = None if upstream.connection is None else upstream.connection.transport
     if transport is not None and not transport.is_closing():
         transport.set_read_buffer_limits(_PIECE_BYTES)

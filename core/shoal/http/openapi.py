@@ -50,11 +50,14 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
     ),
     HISTORY: (
-        "The history id that the positions belong to. The request is refused if the store's history id differs.",
+        (
+            "The value of this header in an earlier response. The request is refused if the store has since been "
+            "restored or recovered, because positions may then refer to other events."
+        ),
         {"type": "string"},
     ),
     "Content-Range": (
-        f"The range of the file that the body contains, at most {CHUNK_BYTES} bytes. It is required.",
+        f"Required. The byte range of the file that this chunk contains: at most {CHUNK_BYTES} bytes.",
         {"type": "string", "pattern": RANGE_PATTERN},
     ),
     "ETag": ("The version of the stream, in quotes.", {"type": "string"}),
@@ -66,7 +69,7 @@ _CACHED_ETAGS: Final = (
     "ETags of responses that the client has cached. If one of them is current, the status is 304.",
     {"type": "string", "examples": ['"3"']},
 )
-"""The description and schema of `If-None-Match` for reads. `_HEADERS` describes its use as a write precondition."""
+"""The description and schema of `If-None-Match` in read requests. For write requests, see `_HEADERS`."""
 
 
 def document(routes: Sequence[Route[Any]], limits: Limits) -> bytes:

@@ -114,7 +114,7 @@ class Service:
                 call = await self._admit(request, route, raw_ids, forwarded=forwarded)
                 response = await self._respond(call, route, query, forwarded=forwarded)
         except ShoalError as error:
-            # The authenticator has already logged a ConfigError.
+            # A ConfigError is not logged here, because the authenticator has already logged it.
             if problems.status_of(error) == 500 and not isinstance(error, ConfigError):
                 _log.error("%s %s failed", request.method, path, exc_info=error)
             elif request.writer.output_size > 0:

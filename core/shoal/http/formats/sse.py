@@ -45,7 +45,10 @@ def check_live(direction: str, limit: int | None) -> None:
 async def tail_stream(
     call: Call, selection: EventFilter, start: int, resumed: int | None
 ) -> web.StreamResponse:
-    """Follow a stream, which need not exist yet, from version `start`, or after position `resumed` if given."""
+    """Send a stream's events live, beginning at version `start`. The stream need not exist yet.
+
+    A client that reconnects gives `resumed`, and receives the events after that position instead.
+    """
     after = await _position_before(call, start) if resumed is None else resumed
     return await _serve(call, _Tail(call, selection, after, call.stream_id, start).send)
 
@@ -151,7 +154,10 @@ async def _deliver(
 
 
 class _Tail:
-    """Sends stored events, then new ones. Events that the writer discards for a slow client are read again."""
+    """Sends stored events, and then new ones as they arrive.
+
+    If the client is slow, `LiveWriter` discards unsent events to save memory, and this class reads them again.
+    """
 
     def __init__(
         self, call: Call, selection: EventFilter, after: int, stream_id: str | None = None, start: int = 0
@@ -192,7 +198,10 @@ class _Tail:
                 await writer.send([b'event: caught-up\nid: %d\ndata: {"position":%d}\n\n' % (head, head)])
 
     def _encoded(self, events: list[Event]) -> tuple[list[int], list[bytes]]:
-        """Return the positions and SSE blocks to send. Clears `events`, which the store would keep in memory."""
+        """Return the positions and SSE blocks to send.
+
+        Clears the list `events` to free memory, because the store still has a reference to that list.
+        """
         allows = self._call.access.allows
         own = [event for event in events if event.version >= self._start and allows(event.stream_id)]
         events.clear()
@@ -200,12 +209,16 @@ class _Tail:
 
 
 async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writer: LiveWriter) -> None:
-    """Send each batch. Events that the writer discards for a slow client stay leased, and are reread one by one."""
+    """Send each batch of leased events.
+
+    If the client is slow, `writer` discards unsent events to save memory. Those events stay leased, and are read again
+    one by one.
+    """
     async with aclosing(batches):
         async for batch in batches:
             leased = [(event.stream_id, event.version, event.lease, event.attempt) for event in batch]
             blocks = [_block(event.position, delivered(event, JSON)) for event in batch]
-            batch.clear()  # Free the events, because the subscription keeps a reference to the list.
+            batch.clear()  # Free the events. The subscription still has a reference to this list.
             sent = await writer.send(blocks)
             while sent < len(leased):
                 blocks = await _read_again(call, *leased[sent])

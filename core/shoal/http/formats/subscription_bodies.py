@@ -167,7 +167,7 @@ class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     events: Annotated[list[EventName], Meta(max_length=MAX_SETTLED)] | UnsetType = UNSET
 
     def check(self, limits: Limits) -> None:
-        """Raise InvalidRequest if a stream id is invalid, or if the number of fields given is not exactly one."""
+        """Raise InvalidRequest unless exactly one field is set and all stream ids are valid."""
         if sum(given is not UNSET for given in (self.leases, self.position, self.events)) != 1:
             raise InvalidRequest("send exactly one of `leases`, `position` and `events`", pointer="")
         for index, event in enumerate(self.events or ()):
@@ -199,7 +199,7 @@ class SentExtension(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where to start again: `beginning`, `end`, or the position before the first event to deliver."""
+    """The new starting point of a subscription: `beginning`, `end`, or the position after which delivery begins."""
 
     to: _Start
 

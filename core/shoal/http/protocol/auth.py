@@ -75,13 +75,14 @@ class Access:
         return not self.patterns or any(_within(pattern, own) for own in self.patterns)
 
     def confine(self, pattern: str | None, parameter: str = "stream_pattern") -> str | None:
-        """Return a stream pattern that keeps a read of all streams within what the token grants.
+        """Return a stream pattern that restricts a read of all streams to the streams that the token grants.
 
-        A client's `pattern` is returned unchanged, or raises Forbidden if it is too wide. `parameter` is its name in
-        the error message. The default is the token pattern that covers all the others.
+        If the client sent a `pattern`, return it unchanged. Raise Forbidden if it exceeds the token's rights; the
+        message calls the pattern `parameter`.
 
-        If there is no such pattern, return None. The caller must then pass `self.patterns` to the query. Filtering the
-        results afterwards would leak information about other streams through the page cursor.
+        Otherwise return the token's widest pattern, or None if no single pattern includes all the others. After None,
+        the caller must pass `self.patterns` to the query. Filtering the results afterwards would leak information about
+        other streams through the page cursor.
         """
         if not self.patterns:
             return pattern
@@ -97,7 +98,7 @@ class Access:
         )
 
     def names_system(self, pattern: str | None) -> bool:
-        """Return whether `pattern` selects system streams (`$...`). If it is None, check the token's patterns."""
+        """Return whether `pattern` selects system streams (`$...`). Without `pattern`, check the token's patterns."""
         return any(each.startswith("$") for each in (self.patterns if pattern is None else (pattern,)))
 
     def covering(self, prefix: str) -> str | None:
@@ -201,7 +202,10 @@ class Authenticator:
         self._loaded, self._loaded_at = True, began_at
 
     def _read(self) -> tuple[Sequence[Token], bool]:
-        """Return the tokens, then whether one is needed. In this order, a race with the first token fails closed."""
+        """Return the tokens, and whether requests need a token.
+
+        The order of the two reads matters: if the first token is created between them, requests are refused.
+        """
         return self._source.tokens(), self._source.guards()
 
     async def wait_revoked(self, access: Access) -> None:
@@ -210,7 +214,10 @@ class Authenticator:
             await asyncio.sleep(WATCH_S)
 
     async def still_valid(self, access: Access) -> bool:
-        """Return whether `access` is still valid. Always true if forwarded, since the forwarding node checks it."""
+        """Return whether `access` is still valid.
+
+        Always true for a forwarded request, because the forwarding node watches the token.
+        """
         if access.forwarded:
             return True
         if self.stale:
@@ -225,8 +232,8 @@ class Authenticator:
 def _within(pattern: str, own: str) -> bool:
     """Return True if the token's pattern `own` certainly matches every stream that `pattern` matches.
 
-    The check treats `pattern` as a literal stream id. A `?` (one character) in `own` could then wrongly match a `*`
-    (many characters) in `pattern`, so in that case the patterns must be equal.
+    The check matches `own` against the text of `pattern`. That is unsound if `own` has a `?` and `pattern` has a `*`,
+    because `*` stands for many characters. In that case the two patterns must be equal.
     """
     if "?" in own and "*" in pattern:
         return pattern == own

@@ -46,7 +46,8 @@ async def cancel(*tasks: asyncio.Task[Any]) -> None:
 async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
     """Return the result of `work`, or `otherwise` if the server shuts down first.
 
-    Cancels `work` and raises if the client disconnects (ConnectionResetError) or its token is revoked (Unauthorized).
+    Raises ConnectionResetError if the client disconnects, and Unauthorized if the client's token is revoked. In both
+    cases `work` is cancelled.
     """
     task = asyncio.create_task(work)
     async with stop_signals(call) as ending:

@@ -26,7 +26,10 @@ _LINGER_S: Final = 1.0
 _STALL_S: Final = 30.0
 _HEAD_BYTES: Final = 64 * 1024
 _LIVE_BUFFER_BYTES: Final = 16 * 1024
-"""A live response pauses at this many unsent bytes. The default limit would be 64 KiB, or 512 KiB with TLS."""
+"""Writing a live response pauses when this many bytes are unsent.
+
+The transport's default is 64 KiB, or 512 KiB with TLS.
+"""
 _LIVE_UNSENT_BYTES: Final = 256 * 1024
 """Caps the kernel's send queue for a live response. Otherwise the queue could hold megabytes per stalled client."""
 _SETTINGS: Final[dict[str, Any]] = {
@@ -104,9 +107,9 @@ class Connections(web.Server):
 
 
 class Connection(web.RequestHandler):
-    """A connection with timeouts for slow request heads and for clients that stop reading their response.
+    """A connection that times out if the client sends its headers too slowly, or stops reading the response.
 
-    Once every parsed request has had its response, any incoming data is taken to be the head of the next request.
+    Data that arrives while no request is awaiting a response is treated as the start of the next request.
     """
 
     __slots__ = (
@@ -144,7 +147,10 @@ class Connection(web.RequestHandler):
         return self._request_count == self._responses
 
     def responded(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
-        """Record that a request was handled. If its body was not read, the connection closes after the response."""
+        """Record that a request was handled.
+
+        If the request body was not read, close the connection after responding.
+        """
         self._reading = None
         if self._patient:
             self.may_stall(patient=False)

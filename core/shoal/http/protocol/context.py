@@ -42,7 +42,10 @@ T = TypeVar("T")
 _log = logging.getLogger(__name__)
 
 HISTORY: Final = "Shoal-History"
-"""The header with the store's history id. The id changes on a restore or recovery, when positions may be reused."""
+"""The header with the store's history id.
+
+A restore or recovery changes this id, because a position may then refer to a different event than before.
+"""
 CLIENT: Final = "Shoal-Client"
 """The header that carries the client's address in a forwarded request."""
 DEFAULT_PAGE: Final = 100
@@ -145,7 +148,7 @@ class ServedMembers(Protocol):
     """Changes the cluster's membership. Unless noted otherwise, methods raise NoLeader on a non-leader."""
 
     async def add(self, node_id: str | None, address: str | None = None, role: str = "voter") -> str:
-        """Add an empty node, given by its node id or address. Returns its node id."""
+        """Add a node that has no data yet, identified by its node id or address. Return its node id."""
 
     async def remove(self, node_id: str) -> None:
         """Remove a member."""
@@ -171,7 +174,7 @@ class ServedCluster(Protocol):
 
     @property
     def lag_ms(self) -> int:
-        """For how many milliseconds the node has been behind the leader."""
+        """Return how long this node has been behind the leader, in milliseconds."""
 
     @property
     def peer_port(self) -> int | None:
@@ -181,7 +184,7 @@ class ServedCluster(Protocol):
         """Returns the cluster's gauges."""
 
     async def accept(self, node_id: str) -> None:
-        """Approve the move of a member to different hardware. Works on any node."""
+        """Confirm that the member `node_id` now runs on different hardware. May be called on any node."""
 
     @property
     def members(self) -> ServedMembers: ...
@@ -189,14 +192,17 @@ class ServedCluster(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Diagnostics:
-    """Recent log lines, disk wear, and a function for each certificate in use that returns its current PEM."""
+    """The sources of diagnostic data: recent log lines, disk wear and certificates.
+
+    `certificates` maps each use of a certificate to a function that returns the current PEM.
+    """
 
     log: RecentLog = field(default_factory=RecentLog)
     wear: WearMeter = field(default_factory=WearMeter)
     certificates: dict[Use, Callable[[], bytes]] = field(default_factory=dict)
 
     def summarize_certificates(self) -> list[CertificateSummary]:
-        """Describe the certificates in use. Blocks."""
+        """Return a summary of each certificate in use. Does blocking I/O."""
         found = []
         for use, current in self.certificates.items():
             try:
@@ -327,7 +333,8 @@ class Call:
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.
 
-        Such a timestamp falls in 1970, so it is accepted only if the token can read events from that year.
+        Read as microseconds, such a number is a time in 1970. It is accepted only if the streams that the token may
+        read really have events from 1970.
         """
         await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 
@@ -352,7 +359,7 @@ class Call:
 
     @property
     def head_only(self) -> bool:
-        """Whether this is a HEAD request, for which nothing may be delivered or changed."""
+        """Whether this is a HEAD request. Such a request must not lease events or change any state."""
         return self.request.method == "HEAD"
 
     def complete(self, response: web.StreamResponse) -> None:

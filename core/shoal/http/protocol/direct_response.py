@@ -1,4 +1,7 @@
-"""Writes an append's response directly to the socket. aiohttp's writer would take a quarter of the request's time."""
+"""Writes the response to an append directly to the socket, for speed.
+
+Sending it through aiohttp's writer would take a quarter of the time of the whole request.
+"""
 
 from __future__ import annotations
 

@@ -33,9 +33,12 @@ class LiveWriter:
         self._offset = 0
         """How many bytes of a partly written large block have been sent, or 0 between blocks."""
         self._checksum: int | None = None
-        """The CRC of a partly written block that was discarded, used to check that the reread block is identical."""
+        """The CRC of a block that was partly written and then discarded.
+
+        When the caller supplies the block again, the CRC shows whether the bytes are the same.
+        """
         self._is_reading = False
-        """Whether the client drained the socket after it most recently filled up."""
+        """Whether the client is still reading: true if the socket became writable again during the latest wait."""
 
     async def send(self, blocks: list[bytes]) -> int:
         """Write as many blocks as the client accepts, and return how many were written completely.
@@ -66,14 +69,20 @@ class LiveWriter:
             await self._write(text)
 
     def require_whole(self) -> None:
-        """If a block is half written, abort the connection so that the client drops it, and raise ConnectionError."""
+        """Abort the connection and raise ConnectionError if a block has been written only in part.
+
+        Aborting makes the client discard the incomplete block.
+        """
         if self._offset:
             if self._request.transport is not None:
                 self._request.transport.abort()
             raise ConnectionResetError("an event was sent only in part")
 
     async def _hold(self, size: int) -> bool:
-        """Return whether the socket becomes writable soon. Waits only if the budget allows keeping `size` bytes."""
+        """Wait up to `HOLD_S` for the socket to become writable, and return whether it is writable.
+
+        Waiting keeps `size` unsent bytes in memory, so it is skipped if the shared memory budget is exhausted.
+        """
         if self._budget.free > (0 if self._is_reading else self._budget.reserved):
             self._budget.free -= size
             try:

@@ -16,7 +16,7 @@ LARGE_BYTES: Final = 64 * 1024
 """Responses up to this size are exempt from the memory budget, because a connection's buffers are just as large."""
 _PART_BYTES: Final = 128 * 1024
 _BUDGET_PAGES: Final = 4
-"""How many pages of the largest size may be in memory at once."""
+"""The memory budget for large responses, as a multiple of the largest page of events."""
 _LIVE_BYTES: Final = 16 * 1024 * 1024
 _CATCHING_UP: Final = 3
 
@@ -87,7 +87,7 @@ class LiveBudget:
         self.free = _LIVE_BYTES
         """The bytes still available for buffering unsent events. See shoal.http.protocol.live_writer."""
         self.reserved = _LIVE_BYTES // 2
-        """The share of the budget kept for clients that are reading, so stalled clients cannot slow them down."""
+        """The bytes that only actively reading clients may use, so that stalled clients cannot take them all."""
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
         """Limits how many live responses read old events at once, to keep reader threads free for other requests."""
 

@@ -49,7 +49,7 @@ ReuseIds = Annotated[
         ge=0,
         le=MAX_VERSION,
         description="Allows event ids that were used before the stream was deleted. Send the `reuse_ids` of the "
-        "`event-deleted` error that refused them; it is valid for that deletion only.",
+        "`event-deleted` error that refused them. That value is valid for that deletion only.",
     ),
 ]
 SkipKnown = Annotated[
@@ -74,7 +74,7 @@ Time = Annotated[
     Meta(
         min_length=1,
         description="RFC 3339 with a time zone, or microseconds since 1970. A number that looks like seconds or "
-        "milliseconds is refused, unless the store has events of 1970.",
+        "milliseconds is refused, unless the store really has events dated 1970.",
         examples=["2026-12-12T18:00:00+01:00", "1797094800000000"],
         extra_json_schema={
             "anyOf": [{"format": "date-time"}, {"pattern": "^(0|[1-9][0-9]{0,16}|-[1-9][0-9]{0,15})$"}]
@@ -90,7 +90,7 @@ Text = Annotated[str, Meta(min_length=1, extra_json_schema=NO_NUL)]
 Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas.")]
 
 NO_EXACT_VERSION: Final = -3
-"""An invalid expected version. Its neighbours -1, -2 and -4 are valid special values."""
+"""A number that is refused as an expected version. The valid special values are -1, -2 and -4."""
 
 
 class NoQuery(msgspec.Struct, frozen=True):
@@ -169,7 +169,7 @@ def whole(name: str, text: str) -> int:
 
 
 def with_plus(time: str | None) -> str | None:
-    """Restore the `+` of a time zone offset that was sent unescaped, and so was decoded as a space."""
+    """Restore the `+` in a time zone offset. URL decoding turns an unescaped `+` into a space."""
     return None if time is None else _SPACED_OFFSET.sub(r"+\1", time)
 
 

@@ -26,7 +26,7 @@ _PRECONDITION_FAILED: Final = 412
 _UNSUPPORTED: Final = {
     "If-Unmodified-Since": "resources have no modification time; send an expected version instead",
     "Content-Range": "partial updates are not supported; send the whole body",
-    "Idempotency-Key": "it is not supported by this release; give each event an id to make retries safe",
+    "Idempotency-Key": "it is not a header that this release supports; give each event an id to make retries safe",
 }
 """Maps headers to advice for the client. A write with such a header is refused unless its route supports it."""
 
@@ -96,7 +96,7 @@ def page_headers(version: int) -> dict[str, str]:
 def is_known(call: Call, version: int) -> bool:
     """Whether `If-None-Match` says that the client already has the stream at this version.
 
-    Raises WrongExpectedVersion if `If-Match` names another version, and InvalidRequest.
+    Raises WrongExpectedVersion if `If-Match` names another version, and InvalidRequest if a header is malformed.
     """
     expected = _matched(call)
     if expected not in {None, STREAM_EXISTS, version}:
@@ -124,7 +124,7 @@ def one_expectation(*sources: int | UnsetType | None) -> int:
 
 
 def known_version(version: int, pointer: str) -> int:
-    """Return `version` unchanged. Raises InvalidRequest for -3, which is not a valid expected version."""
+    """Check an expected version and return it. Raises InvalidRequest for -3, which has no meaning."""
     if version == params.NO_EXACT_VERSION:
         raise InvalidRequest(
             "the expected version -3 is not valid; the special values are -1, -2 and -4", pointer=pointer

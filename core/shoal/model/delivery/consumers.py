@@ -82,19 +82,22 @@ class Consumers:
             consumer.last_activity = (grant.number, now_ms)
 
     def last_seen_ms(self, grant: Grant) -> int:
-        """Return when the consumer last acked, nacked or extended an event of `grant` or of an earlier grant."""
+        """Return when the consumer last acked, nacked or extended an event that was sent in `grant` or before it."""
         consumer = self._known.get(grant.consumer)
         number, last_seen_ms = (0, 0) if consumer is None else consumer.last_activity
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
-        """Record that a lease of `grant` has expired. Its consumer can now time out even while connected."""
+        """Record that a lease of `grant` has expired.
+
+        The consumer may be hung, so the inactivity timeout now applies to it even while it is connected.
+        """
         if not grant.late and self.is_latest_call(grant) and self._known[grant.consumer].busy:
             self._known[grant.consumer].seen_ms = now_ms
         grant.late = True
 
     def is_latest_call(self, grant: Grant) -> bool:
-        """Return whether `grant` belongs to the latest pull or push connection of a still registered consumer."""
+        """Return whether `grant` is its consumer's latest pull or push connection. False if the consumer has left."""
         consumer = self._known.get(grant.consumer)
         return consumer is not None and consumer.grant is grant
 
@@ -112,7 +115,10 @@ class Consumers:
         return self.active() == name if options.strategy == "single" else name in self._known
 
     def newly_waits_for(self, name: str) -> str | None:
-        """Return the active consumer if it has changed since the standby consumer `name` last asked, else None."""
+        """Return the name of the active consumer, for which the standby consumer `name` is waiting.
+
+        Return None if an earlier call has already reported that same active consumer to `name`.
+        """
         consumer, active = self._known.get(name), self.active()
         if consumer is None or active is None or consumer.waited_for == active:
             return None

@@ -230,7 +230,10 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
 
 
 def _check_count(selector: Any, limits: Limits) -> None:
-    """Refuse a selector with more than `limits.selector_bytes` values. This also catches cyclic values."""
+    """Refuse a selector that has too many values to fit `limits.selector_bytes`, even at one byte per value.
+
+    This also catches a selector that contains itself.
+    """
     left = limits.selector_bytes
     waiting = [selector]
     while waiting:
@@ -261,7 +264,7 @@ def _member(value: Any, pointer: str) -> Any:
 
 
 def _exact(value: Any, pointer: str) -> Any:
-    """Check a literal that the data must equal. Objects inside a list are literals too, and allow no operators."""
+    """Check a selector value that is compared for equality. Operators are refused anywhere inside the value."""
     if type(value) is list:
         return [_exact(each, f"{pointer}/{index}") for index, each in enumerate(value)]
     if type(value) is not dict:

@@ -93,9 +93,10 @@ class Delivery:
         return new
 
     def change(self, options: SubscriptionOptions) -> None:
-        """Use new options, keeping existing deadlines.
+        """Switch to new options. Existing deadlines are kept.
 
-        If `ordered` is switched on, events that are already parked block their streams only after a restart.
+        After `ordered` is switched on, events that were parked earlier do not hold back the later events of their
+        streams until the next restart.
         """
         before, self.options = self.options, options
         if before.ordered != options.ordered:
@@ -194,7 +195,7 @@ class Delivery:
         item = self._admit(row)
         if self.options.ordered and self._parked.blocks(item.stream_id):
             joins = self._parked.joins(item.stream_id)
-            self._park(item, "behind a parked event of its stream", joins=joins)
+            self._park(item, "behind an earlier parked event of the same stream", joins=joins)
         elif item.suspect and item.failures > self.options.max_retries:
             self._park_stream_from(item, ENDED_THE_NODE)
         else:
@@ -203,7 +204,7 @@ class Delivery:
             self._keep_if_extended(item)
 
     def _keep_if_extended(self, item: Item) -> None:
-        """Delay the event if its lease was extended under an earlier leader and has not expired yet."""
+        """Postpone the event's delivery while a lease that was extended under an earlier leader is still valid."""
         due_ms = self._extended.get(item.position, 0)
         if item.state == READY and due_ms > self._now_ms:
             self._pause(item, due_ms)
@@ -241,7 +242,7 @@ class Delivery:
         self._parked.resume()
 
     def forget_rows(self) -> None:
-        """Free the rows of offered events that were not leased; they are read again when they are delivered."""
+        """Free the stored rows of events that are not leased. A row is read again when its event is delivered."""
         for item in self._with_rows:
             if item.state != LEASED:
                 item.row = None
@@ -269,7 +270,7 @@ class Delivery:
                 continue
             if item.suspect and self.in_flight and self._needs_isolation(item):
                 self.blocked_by_suspect = not taken
-                break  # later events must not overtake the possible poison event
+                break  # this event may have crashed a node, and later events must not overtake it
             self._take(item, grant)
             taken.append(item)
             if self._isolated is item:
@@ -289,11 +290,11 @@ class Delivery:
         return own - (-shared // self.consumers.count)
 
     def _needs_isolation(self, item: Item) -> bool:
-        """Whether the event must be sent alone, so that no other event is blamed if the node crashes again."""
+        """Whether to send the event alone because it may crash the node. A crash then counts against no other event."""
         return item.suspect and (item.failures > 0 or not self.options.max_retries)
 
     def _count_failure(self, item: Item) -> bool:
-        """Count the event's pending failure. Return whether the event ran out of retries and was parked."""
+        """Count the failure noted in `item.pending_failure`. Return whether that used up the retries and parked it."""
         reason, item.pending_failure = item.pending_failure, ""
         item.failures += 1
         if item.failures > self.options.max_retries:
@@ -324,7 +325,7 @@ class Delivery:
             item.sent = True
 
     def must_record(self, items: Iterable[Item]) -> bool:
-        """Whether any of these events may have crashed a leader, so that the attempt must be stored before sending."""
+        """Whether the delivery attempt must be stored before sending, because one of the events may crash the node."""
         return any(item.suspect for item in items)
 
     def lease_of(self, item: Item) -> Lease:
@@ -344,9 +345,9 @@ class Delivery:
             self._settle(item)
 
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
-        """Remove a consumer and make its leased events ready at once.
+        """Remove a consumer, and make its leased events available for redelivery at once.
 
-        If the consumer was `lost`, its first leased event counts as failed, because that event may have crashed it.
+        If the consumer was `lost`, its first leased event counts as failed: that event may have crashed the consumer.
         """
         self._now_ms = now_ms
         found = [self._window.get(position) for position in self.consumers.leave(consumer)]
@@ -360,7 +361,7 @@ class Delivery:
         self._now_ms = now_ms
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
-                continue  # handling an earlier expiry in this loop postponed this deadline
+                continue  # an earlier iteration of this loop has postponed the item's deadline
             if item.state == WAITING:
                 self._ready_queues.again(item)
             elif item.state == LEASED:
@@ -373,8 +374,9 @@ class Delivery:
     def _expire_lease(self, item: Item) -> None:
         """Handle an event whose ack timeout has expired.
 
-        If the consumer has moved past the event, only this lease ends. If the consumer was recently active, the timeout
-        restarts. Otherwise the grant's leases end, but an event on its last retry may stay leased.
+        If the consumer has moved on to a later event, only this lease ends. Otherwise, if the consumer was recently
+        active, the timeout restarts. If it was not, this lease and the leases of the events sent after it end. As an
+        exception, an event on its last retry stays leased until the consumer leaves or starts a new request.
         """
         grant = item.grant
         self.last_expired, lapsed = item, [item]
@@ -396,7 +398,10 @@ class Delivery:
         self._take_back_behind(item)
 
     def _note_activity(self, item: Item) -> None:
-        """Record that the consumer has reached `item`, and renew its expired leases if nobody took the events."""
+        """Record that the consumer is working on `item`.
+
+        Renew its expired leases on events that no other consumer took.
+        """
         grant = item.grant
         if grant is NOBODY:
             return
@@ -420,7 +425,8 @@ class Delivery:
     def ack(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
         """Acknowledge leased events, all or none.
 
-        Raises LeaseExpired, InvalidRequest if a lease was never issued, and NoLeader if a newer leader issued it.
+        Raises LeaseExpired if a lease is no longer valid, InvalidRequest if it was never issued, and NoLeader if a
+        newer leader issued it.
         """
         items, early = self._leased(leases, head)
         self._now_ms = now_ms
@@ -436,7 +442,8 @@ class Delivery:
     def extend(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
         """Restart `ack_timeout_ms` for leased events, all or none. Raises the same errors as `ack`.
 
-        For a lease from an earlier leader, redelivery is postponed by that timeout, unless it has already happened.
+        If an earlier leader issued a lease and this leader has not redelivered the event yet, the redelivery is
+        postponed by `ack_timeout_ms`.
         """
         items, early = self._leased(leases, head)
         self._now_ms = now_ms
@@ -476,7 +483,8 @@ class Delivery:
             if action == "skip":
                 self._settle(item)
             elif item.state != state or (item.nacked and action == "retry"):
-                continue  # already failed along with an earlier event of its stream, or a repeated nack
+                # The event was nacked before, or has failed together with an earlier event of its stream.
+                continue
             elif action == "park":
                 item.failures += 1
                 self._park_stream_from(item, reason or "parked by its consumer")
@@ -486,7 +494,7 @@ class Delivery:
                 self._fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Acknowledge all delivered events up to `position`. Raises InvalidRequest if delivery is not that far."""
+        """Acknowledge all delivered events up to `position`. Raises InvalidRequest if delivery has not reached it."""
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
                 f"position {position} is beyond the last delivered position ({self._highest or 'none'})",
@@ -502,13 +510,14 @@ class Delivery:
         self._settle_all(items)
 
     def _contains(self, item: Item) -> bool:
-        """Return whether the item is still in the window, or has been acknowledged, skipped or parked."""
+        """Return True if the item is in the window. Also return True if it was acknowledged, skipped or parked."""
         return self._window.get(item.position) is item or item.state == SETTLING
 
     def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
-        """Return the leased items, and the positions leased by an earlier leader that this node has not read yet.
+        """Look up the events of `leases`, and return (items, positions).
 
-        A lease whose event is already acknowledged is ignored, because the consumer may be retrying its request.
+        The positions belong to events that an earlier leader leased and that this node has not read yet. A lease on an
+        acknowledged event is ignored, because the consumer may be retrying its request.
         """
         held: dict[int, Item] = {}
         early: set[int] = set()
@@ -551,7 +560,7 @@ class Delivery:
     def _fail(self, item: Item, reason: str, pause_ms: int) -> None:
         item.failures += 1
         item.pending_failure = ""
-        item.taken = True  # may be False so far, if the lease is from an earlier leader
+        item.taken = True  # not set yet if an earlier leader issued the lease
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
@@ -576,10 +585,10 @@ class Delivery:
         if self.options.ordered:
             self._parked.replayed(item)
             if self._parked.stops(item.stream_id):
-                self._park(item, "behind a parked event of its stream")
+                self._park(item, "behind an earlier parked event of the same stream")
 
     def _lease(self, item: Item, grant: Grant) -> None:
-        """Lease a ready event to the consumer of `grant`, behind the events already sent to that consumer."""
+        """Lease a ready event to the consumer of `grant`, and append it to the events sent to that consumer."""
         item.grant, item.state = grant, LEASED
         item.reached = item.nacked = False
         self._ready_queues.lease(item)
@@ -590,7 +599,10 @@ class Delivery:
             self._start_next(grant)
 
     def _start_next(self, grant: Grant) -> None:
-        """Start the timeout of the grant's next event, because its consumer is done with the current one."""
+        """Start the ack timeout of the next event that was sent in `grant`.
+
+        The consumer has finished the previous one.
+        """
         if (item := grant.advance()) is not None:
             self._start_timeout(item)
 
@@ -631,11 +643,12 @@ class Delivery:
 
     def _take_back_behind(self, item: Item) -> None:
         """End the leases of later events in the stream of `item`, so that they are redelivered after `item`."""
-        if item.after is not None:  # items are linked only in an ordered subscription
+        # Only an ordered subscription links an event to the next one in its stream.
+        if item.after is not None:
             self.give_back(item.later())
 
     def _settle(self, item: Item) -> None:
-        """Mark an event as done. Its stream stays reserved for the same consumer until that change is replicated."""
+        """Mark an event as done. Until that is replicated, no other consumer may take over the event's stream."""
         state = item.state
         if state == SETTLING:
             return
@@ -651,26 +664,30 @@ class Delivery:
             self._parked.settled(item)
 
     def _park_stream_from(self, item: Item, reason: str) -> None:
-        """Park the event. In an ordered subscription, also park the later events of its stream in the window."""
+        """Park the event. In an ordered subscription, also park the later events that were read from its stream."""
         self._park(item, reason)
         for behind in item.later():
             if behind.state != SETTLING:
                 self._park(behind, f"behind the parked event at position {item.position}")
 
     def _park(self, item: Item, reason: str, *, joins: bool = False) -> None:
-        """Park one event. With `joins`, redeliver it along with the parked events that its stream is replaying."""
+        """Park one event. If `joins` is true, also add it to the replay that is in progress for its stream."""
         self._withdraw(item)
         item.state = SETTLING
         self._ready_queues.drop(item, ready=False)
         self._changes.settle(item, READY, 0)
-        # A replay numbers its attempts from this count. Attempt numbers are in lease tokens, so must not repeat.
+        # A replay continues the attempt numbers from this count. The numbers must not repeat, because they are part of
+        # lease tokens.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
         if self.options.ordered:
             self._parked.parked(item, joins=joins)
 
     def _record(self, item: Item, failures: int, reason: str, *, replaying: bool) -> None:
-        """Queue the failure count for replication. `replaying` says whether a replay resumes after a crash."""
+        """Queue the event's failure count for replication.
+
+        If the event is being replayed, `replaying` says whether its replay should continue after a crash.
+        """
         if item.replay:
             self._changes.park[item.position] = parked(item, reason, failures=failures, replaying=replaying)
         else:
@@ -679,8 +696,8 @@ class Delivery:
     def _pass_unsettled(self, through: int) -> None:
         """Let the checkpoint move past the unacknowledged events up to position `through`.
 
-        This bounds the number of acks that are tracked beyond the checkpoint. The unacknowledged events are stored as
-        parked and marked for redelivery. They keep their leases and retry delays.
+        This bounds the number of acks that are tracked beyond the checkpoint. So that the unacknowledged events are not
+        lost, they are stored as parked and marked for redelivery. They keep their leases and retry delays.
         """
         for item in list(self._window.through(through)):
             if item.state == READY and item.attempt == item.failures:
@@ -694,15 +711,15 @@ class Delivery:
                 self._record(item, item.failures, PASSED, replaying=True)
 
     def expect_skipped(self, streams: Mapping[int, str]) -> None:
-        """Note a proposal to skip parked events. `streams` maps their positions to stream ids.
+        """Record that a command to skip parked events was proposed. `streams` maps their positions to stream ids.
 
-        The proposal may fail, so the events keep blocking their streams until `unparked` is called.
+        The command may fail, so the parked events keep blocking their streams until `unparked` is called.
         """
         if self.options.ordered:
             self._parked.skipping.update(streams)
 
     def unparked(self, positions: Iterable[int]) -> None:
-        """Record that parked events were skipped. Those that are being redelivered still block their streams."""
+        """Record that parked events were skipped. An event that is being redelivered keeps blocking its stream."""
         for position in positions:
             stream_id = self._parked.skipping.pop(position, None)
             if stream_id is not None and self._window.get(position) is None:
@@ -743,7 +760,8 @@ class Delivery:
     def revert(self, now_ms: int) -> None:
         """Undo the batch from `take_settlement`, because its command failed or has an unknown outcome.
 
-        Its events regain their unexpired leases, even beyond `max_in_flight`. Its other events become ready again.
+        An event whose lease has not expired is leased again, even if that exceeds `max_in_flight`. The other events of
+        the batch become ready for delivery.
         """
         settlement = self._end_settlement(decided=False)
         park = {each.position: each for each in settlement.park}

@@ -88,5 +88,5 @@ class ParkedStreams:
         total += more
         if total > 0:
             self._counts[stream_id] = (total, replaying + more_replaying)
-        else:  # `total` can be negative, because events parked before `ordered` was set were never counted
+        else:  # the count can be negative, because events parked before `ordered` was set were never counted
             self._counts.pop(stream_id, None)

@@ -18,11 +18,17 @@ ANYBODY: Final = ""
 SPARE_PLACES: Final = 64
 
 Place = tuple[int, int, str]
-"""A lane's sort key: (0 for a redelivery or else 1, position, lane name), taken from the lane's first event."""
+"""The sort key of a `_Lane`, taken from its first event: (priority, position, lane name).
+
+The priority is 0 for a redelivery and 1 otherwise.
+"""
 
 
 class _Lane:
-    """The ready items of one stream, or of all streams. `size` counts items in any state, `ready` only ready ones."""
+    """A queue of ready items: either those of one stream, or those of all streams.
+
+    `ready` is the number of ready items. `size` also counts the lane's items in other states, such as leased ones.
+    """
 
     __slots__ = ("again", "fresh", "holders", "home", "place", "ready", "size")
 
@@ -61,7 +67,10 @@ class _Lane:
         return None
 
     def owner(self) -> str | None:
-        """Return the only consumer that may take from the lane, ANYBODY if all may, or None if none may."""
+        """Return the only consumer that may lease this lane's events.
+
+        Return ANYBODY if every consumer may, and None if no consumer may.
+        """
         if not self.holders:
             return ANYBODY
         return next(iter(self.holders)) if len(self.holders) == 1 else None
@@ -106,7 +115,7 @@ class ReadyQueues:
         return self._ready.get(consumer, 0), self._ready.get(ANYBODY, 0)
 
     def begin_call(self) -> None:
-        """Start a new batch of leases. An ordered stream may have events of only one batch in flight."""
+        """Start a new batch of leases. With `ordered`, all in-flight events of a stream must be from the same batch."""
         self._call += 1
 
     def first(self, consumer: str) -> Item | None:
@@ -183,19 +192,22 @@ class ReadyQueues:
         self._update_place(item, lane)
 
     def let_pass(self, item: Item) -> None:
-        """Allow the stream's next event to go to the same consumer, without waiting for `item`'s ack to replicate."""
+        """Let the consumer that acknowledged `item` receive the stream's next event before the ack is replicated."""
         if self._ordered:
             self._update_place(item, self._lane(item))
 
     def hold(self, item: Item) -> None:
-        """Reserve the item's stream for the item's consumer. Reservations are counted, and `free` releases one."""
+        """Reserve the item's stream for the item's consumer, so that other consumers get none of its events.
+
+        The reservation lasts until `free` has been called once for each call of `hold`.
+        """
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
             self._update_place(item, lane)
 
     def free(self, item: Item) -> None:
-        """Release one reservation of the item's stream for the item's consumer."""
+        """Undo one call of `hold`. After the last one, the item's stream is no longer reserved for its consumer."""
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] -= 1
@@ -221,7 +233,7 @@ class ReadyQueues:
             self._ready[lane.home] = self._ready.get(lane.home, 0) + more
 
     def _update_place(self, item: Item, lane: _Lane) -> None:
-        """Recompute the lane's queue and sort key, and move the lane accordingly."""
+        """Move the lane to the queue of the consumer that may take its events, sorted by the lane's first event."""
         if not self._by_stream:
             return
         first = lane.first(in_order=self._ordered)
@@ -247,7 +259,7 @@ class ReadyQueues:
     def _move(self, lane: _Lane, home: str | None) -> None:
         if lane.home is not None:
             self._ready[lane.home] -= lane.ready
-            if not self._ready[lane.home]:  # no other lane is in that queue
+            if not self._ready[lane.home]:  # the lane was the last one in its old queue
                 del self._ready[lane.home]
                 self._queues.pop(lane.home, None)
         lane.home = home
@@ -255,7 +267,7 @@ class ReadyQueues:
             self._ready[home] = self._ready.get(home, 0) + lane.ready
 
     def _head(self, home: str) -> Place | None:
-        """Return the first valid sort key in the queue of the consumer `home`, discarding outdated keys."""
+        """Return the sort key of the first lane in the queue of consumer `home`. Outdated heap entries are dropped."""
         queue = self._queues.get(home)
         while queue:
             if self._is_current(home, queue[0]):
@@ -272,7 +284,10 @@ class ReadyQueues:
         return lane is not None and lane.home == home and lane.place == place
 
     def _is_next(self, item: Item) -> bool:
-        """Whether the previous item of the stream, if any, is done or was leased in the current batch."""
+        """Whether the item is next in its stream.
+
+        That is so if it has no predecessor, or if the predecessor is settled or was leased in the current batch.
+        """
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 

@@ -49,8 +49,8 @@ _MISSING: Final = _Missing()
 class Selector(msgspec.Struct, frozen=True):
     """A compiled subscription definition.
 
-    - `matches` is the whole test: `stream_id`, `selection` and `residual`. It never raises for a malformed payload.
-    - `selection` is the part that indexes can evaluate, and `residual` is the rest, or None.
+    - `matches` tests a row against the whole definition. It never raises for a malformed payload.
+    - `stream_id` and `selection` are the parts that indexes can evaluate. `residual` tests the rest, if any.
     - `routes` is a prefilter of (kind, name) pairs, such as ("tag", "red"). A matching row has at least one of them.
     """
 
@@ -121,7 +121,7 @@ def _payload(test: _Test, decode: Callable[[bytes, str | None], Any]) -> Selecto
     def residual(row: Row) -> bool:
         try:
             data = decode(row[DATA], row[CONTENT_TYPE])
-        except MemoryError:  # the event may still match, so do not skip it as undecodable
+        except MemoryError:  # says nothing about the payload, so it must not count as "no match"
             raise
         except Exception:  # noqa: BLE001 - a payload that cannot be decoded is not an object that matches
             return False
@@ -209,7 +209,7 @@ def _one_of(operands: list[Any]) -> _Test:
 def _equal(wanted: Any) -> _Test:
     kind = type(wanted)
     if kind is str:
-        return lambda value: value == wanted  # a value of another kind is never equal to a string
+        return lambda value: value == wanted  # no type check needed: only a string equals a string
     if kind in _NUMBERS:
         return _compared(operator.eq, wanted)
     if kind is list:

@@ -15,11 +15,14 @@ from shoal.model.machine.commands import Parked
 
 REASON_CHARS: Final = 1_000
 SETTLED_AHEAD: Final = 2_048
-"""The most acks that are tracked beyond the checkpoint. Above this, the checkpoint moves past unacknowledged events."""
+"""The maximum number of acks tracked beyond the checkpoint.
+
+If there are more, the oldest unacknowledged events are parked for redelivery, so that the checkpoint can advance.
+"""
 
 # These reasons are stored with parked events.
 ENDED_THE_NODE: Final = "the node stopped while the event was being delivered"
-PASSED: Final = "still unsettled after many later events were settled"
+PASSED: Final = "still unacknowledged after many later events were processed"
 
 
 class Settlement(msgspec.Struct, frozen=True):
@@ -36,7 +39,8 @@ class Settlement(msgspec.Struct, frozen=True):
 class UnreplicatedChanges:
     """The changes that are not replicated yet, and the events that are acknowledged beyond the checkpoint.
 
-    `early` lists the positions that were acknowledged with an earlier leader's lease before this node read them.
+    A consumer can acknowledge an event that this node has not read yet, using a lease from an earlier leader. `early`
+    contains the positions of such events.
     """
 
     def __init__(self, checkpoint: int, settled: Iterable[int]) -> None:
@@ -51,7 +55,7 @@ class UnreplicatedChanges:
         self._in_flight: Settlement | None = None
 
     def __len__(self) -> int:
-        """Return the number of changes to replicate. Positions in `early` count until their replication completes."""
+        """Return the number of changes to replicate, including the acks of events that this node has not read yet."""
         return len(self._pending) + len(self.park) + len(self.attempts) + len(self.early)
 
     @property
@@ -70,7 +74,7 @@ class UnreplicatedChanges:
         }
 
     def settle(self, item: Item, state: int, due_ms: int) -> None:
-        """Record that the item is acknowledged or skipped. To park it instead, the caller then adds it to `park`."""
+        """Record that the item is acknowledged, skipped or parked. The caller must also add a parked item to `park`."""
         self._pending[item.position] = (state, due_ms)
         self.attempts.pop(item.position, None)
         self.park.pop(item.position, None)
@@ -82,7 +86,7 @@ class UnreplicatedChanges:
         return position <= self.checkpoint or position in self.settled or position in self.early
 
     def overflow_position(self) -> int | None:
-        """If too many acks are tracked beyond the checkpoint, return a position to advance it to, else None."""
+        """Return the position to which the checkpoint must advance because too many acks lie beyond it, or None."""
         return sorted(self.settled)[len(self.settled) // 2] if len(self.settled) > SETTLED_AHEAD else None
 
     # -- one settlement at a time ----------------------------------------------------------------

@@ -192,7 +192,10 @@ class Window:
                 self._chain(item)
 
     def _chain(self, item: Item) -> None:
-        """Link the item into its stream's list, by position. A replay may belong before existing items."""
+        """Insert the item into its stream's linked list, in order of position.
+
+        The item is not always the last, because a replayed event can be older than the items in the list.
+        """
         after: Item | None = None
         before = self._last.get(item.stream_id)
         while before is not None and before.position > item.position:

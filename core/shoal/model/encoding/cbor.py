@@ -18,7 +18,10 @@ from shoal.errors import InvalidRequest
 from shoal.types import Limits
 
 MAX_CONTAINERS: Final = 1_000_000
-"""The most maps and arrays per document. In memory, an empty one takes 25 times its JSON size, or 64 times its CBOR."""
+"""The maximum number of maps and arrays in a document.
+
+This bounds memory: decoding expands an empty container to 25 times its size in JSON, or 64 times its size in CBOR.
+"""
 
 MAX_DIGITS: Final = 4300
 """The maximum length of an integer in characters, including its sign. The JSON reader has the same limit."""
@@ -160,14 +163,14 @@ class _Reader:
             self.at += 1
             items.append(initial)
             small += 1
-            # Long arrays of measured values are mostly small numbers, and a run of them can be read at once.
+            # Arrays of measurements often consist of small integers, so after several in a row, read the rest in bulk.
             if small == _MANY:
                 small = 0
                 self._run(items, size)
         return items
 
     def _run(self, items: list[Any], size: int) -> None:
-        """Read a run of small integers into `items`, doubling the look-ahead as long as the run continues."""
+        """Read consecutive small integers into `items` in bulk. Each step examines twice as many bytes as the last."""
         ahead = _MANY
         while True:
             part = self.raw[self.at : self.at + min(size - len(items), ahead)]

@@ -52,7 +52,8 @@ def check_tags(value: Any, limits: Limits, pointer: str = "tags") -> None:
             pointer=pointer,
         )
     for index, tag in enumerate(value):
-        if not _is_ascii_name(tag, limits.tag_bytes):  # the fast path, which avoids building a pointer
+        # A quick check first, so that valid tags need no error pointer.
+        if not _is_ascii_name(tag, limits.tag_bytes):
             check_text(tag, limits.tag_bytes, f"{pointer}/{index}")
 
 
@@ -78,7 +79,7 @@ def _is_ascii_name(value: Any, max_bytes: int) -> bool:
 
 
 def _utf8_bytes(value: str, max_bytes: int, pointer: str) -> int:
-    if len(value) > max_bytes:  # too long in any encoding, so skip encoding a possibly huge text
+    if len(value) > max_bytes:  # already too long, so do not encode a possibly huge string
         return len(value)
     try:
         return len(value.encode())

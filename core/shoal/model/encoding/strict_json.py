@@ -70,7 +70,7 @@ def _count_keys(value: Any, depth: int) -> int:
 
 
 def _most_keys(raw: bytes) -> int:
-    """Return an upper bound for the number of keys in `raw`, by counting the colons after a quote or white space."""
+    """Return an upper bound for the number of keys in `raw`: the count of colons that follow a quote or white space."""
     most = raw.count(b'":')
     if most == raw.count(b":"):
         return most

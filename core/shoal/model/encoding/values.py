@@ -30,7 +30,10 @@ _EXACT = frozenset({str, int, bool, type(None)})
 _FLAT = _EXACT | {float}
 _CONTAINERS = frozenset({dict, list, tuple})
 _unreadable = re.compile(rb"-[0-9]{%d}" % MAX_DIGITS).search
-"""Searches for a negative number so long that Python would write it but the JSON reader would refuse it."""
+"""Finds a negative number of `MAX_DIGITS` digits.
+
+Python can write such a number, but the JSON reader refuses it, because the reader counts the sign as a digit.
+"""
 _UNREADABLE = "a number has more digits than can be read back"
 _DICT = frozenset({dict})
 _encode = msgspec.json.Encoder(decimal_format="number").encode
@@ -104,7 +107,7 @@ def _all_finite(members: Iterable[Any]) -> bool:
 def encode_metadata(
     metadata: Mapping[str, Any] | msgspec.Raw | None, limits: Limits, pointer: str = "/metadata"
 ) -> tuple[bytes | None, str | None]:
-    """Encode metadata, and return the bytes and their content type. Missing or empty metadata has None as bytes."""
+    """Encode metadata, and return (bytes, content type). Return (None, None) if the metadata is missing or empty."""
     if metadata is None:
         return None, None
     if isinstance(metadata, msgspec.Raw):
@@ -150,7 +153,7 @@ def _is_plain(value: Any, depth: int) -> bool:
                 kind = type(member)
                 if kind in _CONTAINERS:
                     below.append(member)
-                    # Bound the work: a value that contains itself twice would double `below` at every level.
+                    # Stop early. If a value contains two references to itself, `below` doubles at every level.
                     if len(below) > MAX_CONTAINERS:
                         return False
                 elif kind not in _EXACT and not (kind is float and isfinite(member)):

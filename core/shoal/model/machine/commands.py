@@ -23,7 +23,7 @@ CODEC_VERSION = 1
 if TYPE_CHECKING:
     EventId = bytes | str
 else:
-    EventId = Any  # msgspec rejects `bytes | str`; with Any, msgpack's own type tells them apart
+    EventId = Any  # msgspec does not support `bytes | str`. Any works, since msgpack records the type.
 
 
 class _Logged(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, gc=False):
@@ -33,8 +33,8 @@ class _Logged(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 class ProposedEvent(_Logged, frozen=True):
     """An event with checked and encoded payloads, but no version, position or store time yet.
 
-    `event_id` is 16 bytes for a canonical UUID, and a string otherwise. `own_id` is true if the caller supplied the id,
-    which may then be a duplicate. A content type of None means application/json.
+    `event_id` is 16 bytes for a canonical UUID, and a string otherwise. `own_id` is true if the caller supplied the id;
+    only such an id can be a duplicate. A content type of None means application/json.
     """
 
     occurred_us: ClassVar[int | None] = None
@@ -80,7 +80,8 @@ class Append(_Logged, frozen=True, tag=1):
 class AppendExtended(Append, frozen=True, tag=14):
     """An append with sender-supplied timestamps or reused ids of deleted events. Requires feature level 2.
 
-    `reuse_ids` has one element per write: the stream's last deleted version to allow reuse, or None to forbid it.
+    `reuse_ids` has one element per write. If the element equals the stream's last deleted version, the write may reuse
+    the ids of deleted events. None forbids reuse.
     """
 
     writes: list[TimedWrite]  # type: ignore[assignment]
@@ -145,8 +146,8 @@ class SaveSnapshot(_Logged, frozen=True, tag=3):
 class AppendAndSave(AppendExtended, frozen=True, kw_only=True, tag=22):
     """Atomically append events and replace `document`, a snapshot for internal use. Requires feature level 2.
 
-    The only precondition is that the version of `document` is the stored version plus one. `writes` may be empty, and
-    may name a stream more than once. An `urgent` command is accepted even while the disk is full.
+    The only precondition is that `document.version` is one higher than the stored document's version. `writes` may be
+    empty, and may name a stream more than once. An `urgent` command is accepted even while the disk is full.
     """
 
     document: SaveSnapshot
@@ -182,7 +183,10 @@ class Definition(_Logged, frozen=True):
 
 
 class CreateSubscription(_Logged, frozen=True, tag=7):
-    """Create a subscription, or do nothing if an equal one exists. Only the options in `given` are compared."""
+    """Create a subscription, or do nothing if it exists with the same definition and options.
+
+    `given` names the options that the caller set explicitly. Other options are not compared.
+    """
 
     store: str
     name: str
@@ -194,7 +198,8 @@ class CreateSubscription(_Logged, frozen=True, tag=7):
 class ChangeSubscription(_Logged, frozen=True, tag=8):
     """Replace the options of a subscription that are named in `given`, and keep the others.
 
-    If `created_us` is set, here and in the commands below, the subscription must have that creation time.
+    If `created_us` is set, the command applies only to the subscription that was created at that time. The other
+    subscription commands use `created_us` in the same way.
     """
 
     store: str
@@ -273,7 +278,7 @@ class ChangeTokens(_Logged, frozen=True, tag=13):
 
 
 CatalogCommand = CreateStore | DropStore | ChangeTokens
-"""The commands that change the catalogue instead of the content of a store."""
+"""The commands that change the catalogue (the list of stores, and the tokens) instead of a store's content."""
 
 
 class ExtendLeases(_Logged, frozen=True, tag=15):
@@ -298,7 +303,10 @@ class CutStream(_Logged, frozen=True, tag=16):
 
 
 class CorrectTimes(_Logged, frozen=True, tag=17):
-    """Add the time correction `new`, or remove the correction with the id in `back`. Requires feature level 2."""
+    """Add or remove a correction of event times. Requires feature level 2.
+
+    Either `new` is the correction to add, or `back` is the id of the correction to remove.
+    """
 
     store: str
     new: Correction | None = None
@@ -354,7 +362,11 @@ Command = (
 
 
 class Origin(_Logged, frozen=True):
-    """Says that the command at index `place` of an entry was forwarded by `node_id`, with sequence `number`."""
+    """Identifies a command that was forwarded to the leader.
+
+    `place` is the command's index in its log entry, `node_id` is the sender, and `number` is the sender's sequence
+    number for the command.
+    """
 
     place: int
     node_id: str
@@ -362,7 +374,7 @@ class Origin(_Logged, frozen=True):
 
 
 class StateDigest(_Logged, frozen=True):
-    """The digest of the leader's state after applying entry `index`. The following entry carries the digest."""
+    """A digest of the leader's state just after it applied log entry `index`. The next log entry carries it."""
 
     index: int
     digest: int
@@ -373,10 +385,10 @@ class StateDigest(_Logged, frozen=True):
 class Proposal(_Logged, frozen=True):
     """One log entry: a list of commands, and two timestamps from the leader (see shoal.model.time.event_time).
 
-    - `clock_us` orders events.
-    - `reading_us` is the best estimate of the wall-clock time. The first release stored the system clock unchecked.
+    - `clock_us` is the time by which events are ordered.
+    - `reading_us` is the best estimate of the wall-clock time. In entries of the first release, it is the raw clock.
     - `origins` identifies the commands that other nodes forwarded to the leader.
-    - `digest` does not affect how the commands are applied.
+    - `digest` lets nodes compare their state with the leader's. It does not affect how the commands are applied.
     """
 
     clock_us: int

@@ -1,7 +1,7 @@
-"""How long the ids of removed events are retained, so that a late retry does not store the events again.
+"""Decides how long the ids of removed events are retained, so that a late retry does not store the events again.
 
-All nodes must expire an id at the same log entry. Expiry therefore depends only on replicated values that never
-decrease: the store's event time and a running count of removed ids.
+All nodes must expire an id at the same log entry. Expiry therefore depends only on two replicated values that never
+decrease: the store's latest timestamp, and the store's count of all ids removed so far.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ KNOWN_IDS: Final = 500_000
 
 
 class Deletion(msgspec.Struct, frozen=True, gc=False):
-    """A stream's latest soft delete or cut (a removal of its oldest events), which determines when their ids expire.
+    """A stream's latest removal of events, from which the expiry of the removed ids is computed.
 
-    - `total` is the store's running count of removed ids just after this deletion.
-    - `known_from` is the first version whose id was still retained at that time.
-    - `life_from` (cuts only) is the first version after the stream's latest delete.
-    - `uncounted` (cuts only) is the running count before the stream's first retained id was counted.
+    The removal is either a soft delete or a *cut*, which removes only the oldest events. Each store has a counter of
+    all ids removed so far.
+
+    - `total` is the value of that counter just after this removal.
+    - `known_from` is the first version whose id had not expired at the time of this removal.
+    - `life_from` is the first version after the stream's latest delete. It is set only for a cut.
+    - `uncounted` is the counter's value just before the oldest unexpired id was removed. It is set only for a cut.
     """
 
     epoch_us: int
@@ -40,12 +43,15 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
         return min(visible_from, self.known_from + forgotten * ids // (self.total - before))
 
     def before_known(self, visible_from: int) -> int:
-        """Return the store-wide counter of removed ids as it was before this stream's retained ids were counted."""
+        """Return what the store's count of removed ids was just before this stream's oldest retained id was removed."""
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 
 def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
-    """Return the `Deletion` of all versions before `end`. Event ids are retained from version `known_from` on."""
+    """Return the `Deletion` record for a soft delete of all versions before `end`.
+
+    The ids of versions before `known_from` have already expired.
+    """
     known_from = max(known_from, end - KNOWN_IDS)
     return Deletion(epoch_us, total + end - known_from, known_from)
 
@@ -53,9 +59,10 @@ def delete(known_from: int, end: int, epoch_us: int, total: int) -> Deletion:
 def cut(
     last: Deletion | None, visible_from: int, life_from: int, end: int, epoch_us: int, total: int
 ) -> Deletion:
-    """Return the `Deletion` for removing the versions in `range(visible_from, end)`. `last` is the previous one.
+    """Return the `Deletion` record for removing the versions in `range(visible_from, end)`.
 
-    Each id counts only once towards `KNOWN_IDS`, or a frequently trimmed stream would evict the ids of all others.
+    `last` is the stream's previous record. Ids that `last` already counted are not added to the store's `total` again.
+    Otherwise a frequently trimmed stream would use up `KNOWN_IDS`, and the ids of other streams would expire early.
     """
     known_from = 0 if last is None else last.first_known(visible_from, epoch_us, total)
     if last is None or known_from == visible_from:

@@ -15,9 +15,10 @@ from shoal.types import Appended, AppendedMany
 def duplicate_of(
     writes: list[Write], stored: list[StoredIds], actual_of: Callable[[str], int], level: int
 ) -> AppendedMany | None:
-    """Detect a retried append: return its original result if all events are stored, or None if none is.
+    """Return the original result if the append is a retry, which means that all its events are already stored.
 
-    Raises EventIdReused in any other case. `actual_of` returns a stream's version as users see it.
+    Return None if none of the events is stored, and raise EventIdReused in any other case. `actual_of` maps a stream id
+    to the stream's version as users see it.
     """
     results: dict[str, Appended] = {}
     fresh: Write | None = None
@@ -60,7 +61,7 @@ def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
             or (stored.exact if exact else stored.rounded) != digest_of(event, exact=exact)
         ):
             there = event
-            if stored is None and level >= DELETED_IDS_REFUSED:  # report a stored event instead
+            if stored is None and level >= DELETED_IDS_REFUSED:  # the error must name an id that is stored
                 there = next(each for each, known in zip(write.events, found, strict=True) if known)
             raise EventIdReused(write.stream_id, unpack(there.event_id))
     last = found[-1]
@@ -86,8 +87,8 @@ def without_known(writes: list[Write], stored: list[StoredIds]) -> list[Write]:
 def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence[int]) -> AppendedMany | None:
     """Return the append's result if every event is already stored, otherwise None.
 
-    The result has the versions of those events, not the streams' current `versions`. If another writer has appended
-    since, the caller's next expected version is then stale, and the caller gets a conflict.
+    The result has the versions of those events, not the streams' current `versions`. The caller uses the result as its
+    next expected version, and so gets a conflict if another writer has appended in the meantime.
     """
     if not all(map(all, stored)):
         return None
@@ -106,7 +107,10 @@ def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence
 
 
 def with_skipped(result: AppendedMany, sent: list[Write], stored: list[Write]) -> AppendedMany:
-    """Return `result` with each `skipped` set to the number of events in `sent` minus the number in `stored`."""
+    """Return `result` with the number of skipped events filled in for each write.
+
+    `sent` are the writes as requested, and `stored` are the same writes without the skipped events.
+    """
     results = [
         Appended(
             each.stream_id,

@@ -1,8 +1,8 @@
-"""Feature levels: which rules, commands, fields and file formats are in force.
+"""Feature levels, which determine the rules, commands, fields and file formats that are in force.
 
 The level is replicated, and each log entry is applied by the rules of the level at its index. A new data directory
-starts at the latest level. Older data keeps its level, and stays readable by older releases, until an operator raises
-it.
+starts at the latest level. An existing one keeps its level until an operator raises the level, so older releases can
+read the data until then.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ SKIP_KNOWN: Final = 3
 """From this level on, an append can skip events whose ids are already stored in the stream."""
 
 SEPARATE_ALARMS: Final = 3
-"""From this level on, each alarm is stored as a separate document, and may have fields unknown to level 2."""
+"""From this level on, each alarm is stored separately from the others, and may use fields that level 2 lacks."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -14,7 +14,8 @@ from shoal.types import NO_STREAM
 class Head(msgspec.Struct, frozen=True, gc=False):
     """The replicated state of a stream: its last version, its first readable version, and its tombstone flag.
 
-    `deletion` determines when the ids of removed events expire. If it is None, they never do.
+    The ids of removed events are retained for a while, to detect late retries. `deletion` determines for how long. If
+    `deletion` is None, they are retained forever.
     """
 
     version: int
@@ -34,7 +35,10 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def life_from(self) -> int:
-        """The first version after the stream's latest delete, even if retention has since removed that version."""
+        """The version at which the stream began again after its latest delete.
+
+        That event may since have been removed.
+        """
         removed = None if self.deletion is None else self.deletion.life_from
         return self.visible_from if removed is None else removed
 
@@ -45,7 +49,7 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
 
 def heads_in_turn(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
-    """Yield each write's stream head as of just before that write, counting earlier writes to the same stream."""
+    """For each write, yield the head that its stream has after the preceding writes in `writes` are applied."""
     moved: dict[str, Head] = {}
     for write, before in zip(writes, heads, strict=True):
         head = moved.get(write.stream_id) or before or Head(NO_STREAM)

@@ -77,17 +77,20 @@ class View(Protocol):
         """Return the lowest position greater than `after` at which `query` matches a readable event."""
 
     def removed_match(self, query: Query, after: int) -> int | None:
-        """If `query` may match removed events after position `after`, return a position for them, else None."""
+        """Return the highest position above `after` at which a removed event may have matched `query`, or None."""
 
     def subscription(self, name: str) -> SubscriptionState | None:
         """Return the subscription with this name, or None."""
 
     def revision(self, document_id: str) -> int:
-        """Return the version of a document saved by `AppendAndSave`, or 0 if there is no such document."""
+        """Return the version of an internal snapshot that `AppendAndSave` stored, or 0 if there is none."""
 
 
 class StoreState(msgspec.Struct):
-    """A store's replicated state: last position and time, count of deleted ids, time corrections and policies."""
+    """The replicated state of a store as a whole, as opposed to that of its streams.
+
+    `position` and `epoch_us` are the latest position and timestamp. `deleted_ids` counts the ids of removed events.
+    """
 
     position: int = 0
     epoch_us: int = 0
@@ -139,7 +142,7 @@ class SnapshotSaved(msgspec.Struct, frozen=True, gc=False):
 
 
 class DocumentSaved(msgspec.Struct, frozen=True, gc=False):
-    """A document that replaces its previous version, and the rows to store in the same transaction."""
+    """The effect of `AppendAndSave`: an internal snapshot and event rows, to be stored in one transaction."""
 
     saved: SnapshotSaved
     appended: RowsAppended | None
@@ -196,7 +199,7 @@ def simple_changes(changes: Iterable[Change]) -> Iterator[Change]:
 
 
 class Decision(msgspec.Struct, frozen=True, gc=False):
-    """The change that an accepted command makes in the store, or None, and the result for its caller."""
+    """The outcome of an accepted command: the `change` to store (None if there is none), and the caller's `result`."""
 
     change: Change | None
     result: AppendedMany | SubscriptionResult | None
@@ -245,7 +248,7 @@ def _correct(state: StoreState, command: CorrectTimes) -> Decision:
 
 
 def next_epoch_us(state: StoreState, clock_us: int) -> int:
-    """The event time of the next entry: the leader's clock, but at least one microsecond after the previous event."""
+    """Return the next timestamp to assign: the leader's clock, but at least one microsecond after the previous one."""
     return max(state.epoch_us + 1, clock_us)
 
 
@@ -292,7 +295,10 @@ def _append(
 def _append_and_save(
     state: StoreState, view: View, command: AppendAndSave, clock_us: int, reading_us: int
 ) -> Decision:
-    """Store all events and the document, or nothing. An existing event id is an error here, never a duplicate."""
+    """Decide an `AppendAndSave`, which stores its events and its internal snapshot together or not at all.
+
+    An event id that is already stored is an error, and is never treated as a retry.
+    """
     document = command.document
     if (revision := view.revision(document.stream_id)) != document.version - 1:
         raise WrongExpectedVersion(document.stream_id, document.version - 1, revision)
@@ -365,7 +371,7 @@ def _record(
 def _check_version(write: Write, head: Head | None) -> None:
     expected = write.expected_version
     if head is not None and head.visible_from <= expected == head.version:
-        return  # the usual case; the caller has already refused tombstoned streams
+        return  # the version matches; the caller has already checked for a tombstone
     actual = NO_STREAM if head is None else head.actual
     if actual != expected and not (expected == STREAM_EXISTS and actual >= 0):
         raise WrongExpectedVersion(write.stream_id, expected, actual)
@@ -474,9 +480,10 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 
 
 def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_us: int) -> Decision:
-    """Return the change that stores a snapshot. Its stream and version may not exist yet, but must not be deleted.
+    """Return the change that stores a snapshot.
 
-    All later events get a greater timestamp than the snapshot, so a reader can tell which came first.
+    A snapshot is allowed for a stream or version that does not exist yet, but not for a deleted one. All later events
+    get a greater timestamp than the snapshot, so a reader can tell which came first.
     """
     head = view.head(command.stream_id)
     if head is not None and head.tombstoned:

@@ -153,7 +153,7 @@ def _prepare_alike(
     encoded = encode_flat([event.data for event in plain])
     if encoded is None or max(map(len, encoded), default=0) > limits.event_bytes:
         return None
-    checked_type: object = encoded  # the last event type checked; starts as a sentinel
+    checked_type: object = encoded  # the type checked last; the initial value matches no event type
     try:
         for event in plain:
             if event.event_type is not checked_type:
@@ -205,7 +205,7 @@ def propose(
 
 
 def refuse_repeated_ids(events: Sequence[ProposedEvent], pointer: str = "/events") -> None:
-    """Raise InvalidRequest if callers gave the same id to two events."""
+    """Raise InvalidRequest if two of the events have the same caller-supplied id."""
     seen: set[bytes | str] = set()
     for index, event in enumerate(events):
         if event.own_id:
@@ -217,7 +217,7 @@ def refuse_repeated_ids(events: Sequence[ProposedEvent], pointer: str = "/events
 
 
 def _encode_declared(data: Any, declared: str, limits: Limits) -> tuple[bytes, str | None]:
-    """Encode bytes whose media type was given. If it is JSON or CBOR, the bytes must be valid."""
+    """Encode bytes that have a declared media type. Bytes declared as JSON or CBOR must be valid in that format."""
     if not isinstance(data, BYTES):
         raise InvalidRequest(
             "data_content_type is allowed only if data is bytes", pointer="/data_content_type"
@@ -236,7 +236,10 @@ def _encode_declared(data: Any, declared: str, limits: Limits) -> tuple[bytes, s
 
 
 def check_media_type(declared: Any, pointer: str = "/data_content_type") -> str | None:
-    """The media type in its stored form: None for JSON, CBOR without parameters, any other unchanged."""
+    """Check a media type, and return the form in which it is stored.
+
+    JSON is stored as None, and CBOR is stored without its parameters. Other types are stored unchanged.
+    """
     match = None
     if type(declared) is str and len(declared) <= _MEDIA_TYPE_LENGTH:
         match = _MEDIA_TYPE.fullmatch(declared)

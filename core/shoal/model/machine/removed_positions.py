@@ -1,6 +1,7 @@
 """A summary of events removed from the beginning of their streams, used to check append conditions.
 
-Only the last removed position is kept per event type and tag, so a condition can fail without an actual match.
+The summary has only the last removed position for each event type and each tag. It is therefore conservative: it may
+refuse an append although no single removed event matched the condition.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def together(parts: Iterable[Removed]) -> Removed:
 
 
 def last_match(query: Query, last_of: LastOf) -> int:
-    """The last position at which the query may match a removed event, or 0 if it matches none."""
+    """Return the highest position at which a removed event may have matched `query`, or 0 if none can have matched."""
     found = 0
     for item in query.items:
         of_type = max((last_of("type", name) for name in item.types), default=last_of("any", ""))

@@ -15,7 +15,10 @@ from shoal.types import MAX_VERSION, Limits, RetentionPlan, RetentionPolicy, Sna
 MOST: Final = 100
 """The maximum number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000
-"""Retention keeps the events after a snapshot unless there are more than this many, which could fill the disk."""
+"""Retention spares the events that follow a stream's latest snapshot, up to this many.
+
+If there are more, the snapshot is ignored, so that an outdated snapshot cannot make the disk fill up.
+"""
 
 _LIMITS: Final = ("max_age_ms", "max_count", "max_bytes")
 
@@ -39,7 +42,10 @@ def _check_limit(name: str, limit: Any) -> None:
 
 
 def overrules(policy: RetentionPolicy, other: RetentionPolicy) -> bool:
-    """Return whether `policy` could remove events that `other` would keep, in any possible stream."""
+    """Return whether `policy` can remove events that `other` would keep.
+
+    That is the case if `policy` has a stricter limit, and some stream id could match both patterns.
+    """
     limits = ((getattr(policy, name), getattr(other, name)) for name in _LIMITS)
     stricter = any(own is not None and (others is None or own < others) for own, others in limits)
     return stricter and policy.name != other.name and _share_streams(policy.pattern, other.pattern)
@@ -52,7 +58,11 @@ def _share_streams(one: str, other: str) -> bool:
 
 
 def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> RetentionPlan:
-    """Return `plan` with `overrules` and `overruled_by` set to the names of the conflicting policies."""
+    """Return `plan` with the names of conflicting policies filled in.
+
+    `overrules` lists the policies whose events this plan may remove early. `overruled_by` lists the policies that may
+    remove events which this plan would keep.
+    """
     return msgspec.structs.replace(
         plan,
         overrules=[other.name for other in policies if overrules(plan, other)],
@@ -63,7 +73,8 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
 def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
     """Return the first version that retention must keep in a stream with the versions `first` to `last`.
 
-    The result is `end`, or lower if that would remove events needed to aggregate from the recent snapshot `latest`.
+    This is normally `end`. It is lowered to keep the events after the snapshot `latest`, because aggregation needs
+    them. A snapshot that is too far behind is ignored.
     """
     if latest is None or latest.version + 1 < first or last - latest.version > KEPT_AFTER_SNAPSHOT:
         return end
@@ -73,7 +84,10 @@ def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int
 def with_policy(
     policies: tuple[RetentionPolicy, ...], policy: RetentionPolicy
 ) -> tuple[RetentionPolicy, ...]:
-    """Return `policies` with `policy` added, replacing any of the same name. Raises InvalidRequest if too many."""
+    """Return `policies` with `policy` added, replacing any policy of the same name.
+
+    Raises InvalidRequest if that would make more than `MOST` policies.
+    """
     changed = {each.name: each for each in policies} | {policy.name: policy}
     if len(changed) > MOST:
         raise InvalidRequest(

@@ -68,10 +68,11 @@ def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
 def merge(
     held: Sequence[Token] | None, before: TokenRecord, shared: SharedTokens, waits_for: tuple[str, ...] = ()
 ) -> Shared:
-    """Merge a node's token file (`held`, or None if it is missing) with the shared state.
+    """Merge the tokens in a node's token file (`held`) with the tokens that the cluster shares.
 
-    A token that was removed from the file since the previous merge (`before`) is revoked. A missing file revokes only
-    the tokens with unreplicated changes.
+    A token that was removed from the file since the previous merge (`before`) is revoked. `held` is None if the file is
+    missing. So that a lost file does not revoke every token, only the ids in `before.unshared` are revoked in that
+    case.
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)

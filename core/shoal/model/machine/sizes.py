@@ -8,7 +8,7 @@ from shoal.model.machine.commands import Append, Proposal, ProposedEvent, Write,
 from shoal.model.rows import DATA, EVENT_ID, EVENT_TYPE, METADATA, STREAM_ID, TAGS, Row
 
 EVENT_ROW_BYTES = 130
-"""Bytes that the database needs for an event in addition to its content, for indexes, times and the hash chain."""
+"""The database's overhead per event in bytes, for indexes, timestamps and the hash chain."""
 
 
 def row_bytes(row: Row) -> int:

@@ -30,10 +30,11 @@ _encode_content = msgspec.msgpack.Encoder().encode
 
 
 class StoredId(msgspec.Struct, frozen=True, gc=False):
-    """The version and position of the stored event with a given id, and digests of that event's content.
+    """The version and position of the stored event with a given id, and three digests of that event's content.
 
-    `rounded` hashes numbers as doubles, `exact` hashes all their digits, and `stored` hashes the raw bytes. A removed
-    event keeps only the `stored` digest, or none if its stream was deleted.
+    The digest `rounded` treats numbers as doubles, `exact` uses all their digits, and `stored` covers the raw bytes.
+    For an event that retention or scavenging removed, only `stored` is set. For an event of a deleted stream, none is
+    set.
     """
 
     version: int
@@ -83,7 +84,11 @@ def stored_id_of(row: Sequence[Any]) -> StoredId:
 
 
 def removed_duplicate(event: ProposedEvent, removed: StoredId) -> StoredId:
-    """Return `removed` with the `exact` digest of `event` if both have the same bytes, so that they compare equal."""
+    """Return a copy of `removed` that can be compared with `event` by its `exact` digest.
+
+    A removed event keeps only a digest of its raw bytes. If `event` has the same bytes, the copy gets the `exact`
+    digest of `event`. Otherwise the copy gets an empty digest.
+    """
     tags = encode_tags(event.tags) if event.tags else None
     payload = (event.data, event.content_type, event.metadata, event.metadata_type)
     content = (event.event_type, *payload, tags, event.occurred_us)

@@ -32,9 +32,9 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     - `checkpoint`: all matching events up to this position are *settled* (acknowledged, skipped or parked).
     - `settled` lists the settled positions beyond the checkpoint, in ascending order.
-    - `life` changes at each reset, which invalidates earlier leases.
+    - `life` is a generation id. Each reset changes it, and so invalidates all leases.
     - `attempts` lists (position, failure count) pairs for unsettled events.
-    - `advanced_us` is the store's event time when the subscription last made progress.
+    - `advanced_us` is the time of the subscription's latest progress, on the clock that timestamps events.
     """
 
     name: str
@@ -62,13 +62,13 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):
-    """The new state of a subscription, and the changes to its parked events, which apply in this order.
+    """The new state of a subscription, and the changes to its parked events. Apply the changes in this order.
 
     - Parked events beyond the position `forget_after` are removed.
     - The events in `park` are parked, replacing any records at the same positions.
-    - The positions in `unpark` are removed, and the positions in `replay` are marked for redelivery.
+    - The parked events at the positions in `unpark` are removed, and those in `replay` are marked for redelivery.
 
-    `extended` tells the next leader which positions have extended leases.
+    `extended` lists the positions whose leases were extended, so that the next leader can honour those leases.
     """
 
     state: SubscriptionState
@@ -107,7 +107,7 @@ class Clocked(Protocol):
 
 
 class SubscriptionView(Protocol):
-    """Read access to the subscriptions as of the previous command."""
+    """Read access to the subscriptions, in their state just before the command that is being decided."""
 
     def subscription(self, name: str) -> SubscriptionState | None:
         """Return the subscription with this name, or None."""
@@ -156,7 +156,10 @@ def _known(view: SubscriptionView, name: str, life: int | None = None) -> Subscr
 def _require_current(
     view: SubscriptionView, command: ChangeSubscription | DeleteSubscription | ResetSubscription
 ) -> SubscriptionState:
-    """Return the command's subscription. Raises NotFound if it is missing or was recreated after `created_us`."""
+    """Return the subscription that the command names.
+
+    Raises NotFound if it does not exist, or if the command has a `created_us` that differs from the subscription's.
+    """
     found = _known(view, command.name)
     if command.created_us not in (None, found.created_us):
         raise subscription_not_found(command.name)
@@ -173,7 +176,7 @@ def _start(state: Clocked, start_from: Beginning | int, pointer: str) -> int:
 
 
 def _new_generation(state: Clocked, clock_us: int) -> int:
-    """Advance the store's event time and return it, as a unique id for a creation or reset of a subscription."""
+    """Return a unique id for the creation or reset of a subscription. The id is a new timestamp of the store."""
     state.epoch_us = max(state.epoch_us + 1, clock_us)
     return state.epoch_us
 
@@ -240,7 +243,7 @@ def _reset(state: Clocked, known: SubscriptionState, command: ResetSubscription,
 def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcome:
     checkpoint = min(max(known.checkpoint, command.checkpoint), state.position)
     settled = {*known.settled, *command.settled}
-    unsettled = range(checkpoint + 1, state.position + 1)  # positions beyond the head are ignored
+    unsettled = range(checkpoint + 1, state.position + 1)  # ignore positions beyond the store's last event
     done = tuple(sorted(position for position in settled if position in unsettled))
     failures = {**dict(known.attempts), **dict(command.attempts)}
     attempts = tuple(
@@ -262,7 +265,8 @@ def _settle(state: Clocked, known: SubscriptionState, command: Settle) -> Outcom
 def holds(state: SubscriptionState, epoch_us: int) -> bool:
     """Return whether, at time `epoch_us`, the subscription protects all its unacknowledged events from removal.
 
-    After `retention_hold_max_ms` without progress, it protects only the events younger than that limit.
+    This is false once the subscription has made no progress for `retention_hold_max_ms`. Only events younger than that
+    limit are protected then.
     """
     return epoch_us - state.advanced_us <= hold_ms(state) * 1_000
 

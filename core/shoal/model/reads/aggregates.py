@@ -28,7 +28,7 @@ def fields(events: Iterable[Event], decode: Decode) -> Iterator[Mapping[str, Any
 def foldl(
     events: Iterable[Any], initial: Mapping[str, Any] | None = None, *, exact: bool = False
 ) -> dict[str, Any]:
-    """Fold `events` in order into `initial`, and return the resulting state with its tags kept.
+    """Fold `events` in order into `initial`. The resulting state keeps its `Sum` and `Overwrite` wrappers.
 
     - An event contributes its data.
     - A mapping contributes its value for the key `data` if that value is a mapping, and otherwise itself.
@@ -49,12 +49,12 @@ def foldl(
 def foldr(
     events: Sequence[Any], initial: Mapping[str, Any] | None = None, *, exact: bool = False
 ) -> dict[str, Any]:
-    """Fold like `foldl`, but from the last event to the first, so that the oldest untagged value wins."""
+    """Fold like `foldl`, but from the last event to the first. A plain field thus ends up with its oldest value."""
     return foldl(reversed(events), initial, exact=exact)
 
 
 def finalize(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the state with the tags of its top-level fields removed. Nested tags are kept."""
+    """Return the state with its top-level `Sum` and `Overwrite` values unwrapped. Nested values are unchanged."""
     return {name: _untagged(value) for name, value in state.items()}
 
 
@@ -67,7 +67,7 @@ def aggregate(
     initial_state: Mapping[str, Any] | None = None,
     exact: bool = False,
 ) -> dict[str, Any]:
-    """Fold `events` into the snapshot's data, and remove the tags if `finalize` is true.
+    """Fold `events` into the snapshot's data. If `finalize` is true, unwrap the `Sum` and `Overwrite` values.
 
     `initial_state` is used only without a snapshot. A snapshot whose data is not a mapping counts as an empty state.
     `exact` is described in `foldl`. The keyword arguments may also be given in the mapping `options`.

@@ -36,7 +36,7 @@ def _explain_refusal(call: Call, body: bytes) -> None:
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Respond with an alarm, including what it is currently firing for."""
+    """Respond with an alarm's rule and its current state."""
     alarms = await _alarms(call)
     return call.respond_with_data(alarms.get(call.ids["name"]).view())
 
@@ -55,7 +55,7 @@ async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Send a test notification to each target of an alarm."""
+    """Send a test notification to each of an alarm's targets (webhook, MQTT topic or mail server)."""
     if await call.body():
         raise InvalidRequest("a test request must not have a body", pointer="")
     alarms = await _alarms(call)
@@ -98,6 +98,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Send a test notification",
-        {200: Response("The result for each target", AlarmTest)},
+        {200: Response("The result for each notification target", AlarmTest)},
     ),
 )

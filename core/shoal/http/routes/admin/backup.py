@@ -22,7 +22,7 @@ class BackupQuery(msgspec.Struct, frozen=True):
 
     since: (
         Annotated[
-            str, Meta(description="The earlier backup to continue, in the form that `shoal backup` sends.")
+            str, Meta(description="The base of an incremental backup, as `shoal backup` identifies it.")
         ]
         | None
     ) = None

@@ -89,7 +89,10 @@ class Quorum(msgspec.Struct, frozen=True):
 
 
 class DiscoveredNode(msgspec.Struct, frozen=True):
-    """A node that was discovered on the network and is not a member. It can be added if it is `empty`."""
+    """A node that was discovered on the network and is not a member.
+
+    `empty` is true if the node has no data. Only such a node can be added to the cluster.
+    """
 
     id: str
     addresses: list[str]
@@ -268,6 +271,10 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "accept", accept, MemberRequest, "Accept a member that has moved to other hardware", by_leader=False
     ),
     _change(
-        "recover", recover, Recover, "Continue with one node after a majority was destroyed", by_leader=False
+        "recover",
+        recover,
+        Recover,
+        "Make this node the only voter after a majority of the nodes was destroyed",
+        by_leader=False,
     ),
 )

@@ -64,7 +64,8 @@ class EventsAhead(msgspec.Struct, frozen=True):
 class ClusterTime(msgspec.Struct, frozen=True):
     """The time on the responding node and on all nodes. `apart_ms` is the largest difference between two nodes.
 
-    `events_ahead` is always empty for tokens that are limited to some streams.
+    `events_ahead` describes events that are dated in the future. A token that is limited to some streams gets an empty
+    list.
     """
 
     node_id: str

@@ -40,7 +40,7 @@ class BoardDetails(msgspec.Struct, frozen=True):
 
 
 class LinesQuery(msgspec.Struct, frozen=True):
-    """Which lines of the log to return."""
+    """Selects the log lines to return."""
 
     after: Annotated[
         int,

@@ -33,7 +33,7 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
 
 
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Register a device, or change its target and streams."""
+    """Register a microcontroller, or change its streams and its target (which selects the release that it gets)."""
     name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration, call.context.limits)
     # The schema has validated the target's name, but its regex lets a trailing line break through.
     _check_name(wanted.target, "/target")
@@ -64,7 +64,7 @@ async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Begin to change the key of a device."""
+    """Begin a key rotation for a microcontroller, and respond with the new key."""
     if await call.body():
         raise InvalidRequest("a key rotation request must not have a body", pointer="")
     fleet = await _current_fleet(call)
@@ -73,20 +73,20 @@ async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Offer a release to the devices of a target."""
+    """Offer an application release to all microcontrollers that are registered with this `target`."""
     target, release = _name(call, "target"), await call.decoded(SignedRelease, call.context.limits)
     fleet = await _current_fleet(call)
     return call.respond(OfferedRelease(target, await fleet.releases.publish(target, release)))
 
 
 async def show_release(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Respond with the version that is offered for a target."""
+    """Respond with the application version that is offered to the microcontrollers with this `target`."""
     target, fleet = _name(call, "target"), await _current_fleet(call)
     return call.respond(OfferedRelease(target, await fleet.releases.require_version(target)))
 
 
 async def withdraw(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Stop offering the release for a target."""
+    """Stop offering an application release to the microcontrollers that are registered with this `target`."""
     fleet = await _current_fleet(call)
     await fleet.releases.withdraw(_name(call, "target"))
     return web.Response(status=204)
@@ -135,7 +135,7 @@ def _device_route(action: Action, summary: str, responses: dict[int, str]) -> Ro
 _DEVICES: Final = "/v1/mp/devices"
 _DEVICE: Final = _DEVICES + "/{device}"
 _RELEASE: Final = "/v1/mp/releases/{target}"
-_MARK: Final = {200: "The signed position up to which the log is stored"}
+_MARK: Final = {200: "The position up to which the device's log is stored, with a signature"}
 _ONE: Final = {200: Response("The microcontroller", RegisteredDevice)}
 _ALL: Final = {200: Response("The microcontrollers", RegisteredDevices)}
 _ROTATION: Final = {200: Response("The rotation is in progress", KeyRotation)}
@@ -152,9 +152,9 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _device_route(
         "events",
         "Store records of a microcontroller",
-        _MARK | {409: "The records conflict with the stored log, which ends at the signed position"},
+        _MARK | {409: "The records conflict with the stored log, which ends at the position in the response"},
     ),
-    _device_route("file", "Get a part of a release", {200: "The signed part"}),
+    _device_route("file", "Download a part of an application release", {200: "The signed part"}),
     _route("GET", _DEVICES, listing, NoQuery, "admin", "List microcontrollers", _ALL),
     _put(_DEVICE, register, NoQuery, "admin", "Register a microcontroller", _ONE, Body(DeviceRegistration)),
     _route("GET", _DEVICE, show, NoQuery, "admin", "Get a microcontroller", _ONE),
@@ -162,7 +162,15 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _route(
         "POST", f"{_DEVICE}/rotate", rotate, NoQuery, "admin", "Rotate a microcontroller's key", _ROTATION
     ),
-    _put(_RELEASE, publish, NoQuery, "admin", "Offer a release to microcontrollers", _OFFERED, _FILES),
+    _put(
+        _RELEASE,
+        publish,
+        NoQuery,
+        "admin",
+        "Offer an application release to microcontrollers",
+        _OFFERED,
+        _FILES,
+    ),
     _route("GET", _RELEASE, show_release, NoQuery, "admin", "Get the offered release", _OFFERED),
     _route("DELETE", _RELEASE, withdraw, NoQuery, "admin", "Withdraw a release", _GONE),
 )

@@ -58,7 +58,10 @@ E = TypeVar("E")
 """The type of an event in a request: SentEvent in JSON, SentValue in CBOR."""
 
 _ARRAY_DEPTH: Final = 2
-"""The JSON nesting depth of a payload in the body `[event]`. `{"events": [...]}` adds 1, and `/append` adds 3."""
+"""The number of JSON levels around a payload in the body `[event]`.
+
+The body `{"events": [...]}` has one level more, and the body of a multi-stream append has three more.
+"""
 
 _CONFLICTS: Final = (
     WrongExpectedVersion,

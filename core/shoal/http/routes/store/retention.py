@@ -36,7 +36,10 @@ class PolicyList(msgspec.Struct, frozen=True):
 
 
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Create or replace a policy. The response says what the policy will remove and which policies it overrules."""
+    """Create or replace a retention policy.
+
+    The response says what the policy will remove, and lists other policies that would have kept some of those events.
+    """
     sent = await call.decoded(SentPolicy, call.context.limits)
     return call.respond(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
 
@@ -81,7 +84,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         _PLAN,
         Body(SentPolicy),
         all_streams=True,
-        by_leader=True,  # the leader's clock decides whether age limits apply
+        by_leader=True,  # age limits apply only while the leader's clock is reliable
     ),
     Route(
         "GET",

@@ -25,7 +25,7 @@ _Before = Annotated[
     ),
 ]
 EVENTS_AT_ONCE: Final = 100_000
-"""The maximum number of events that one request removes from many streams, so that the request does not time out."""
+"""A request that removes events from many streams stops after this many events, so that it does not time out."""
 HIDDEN: Final = "(subscriptions that the token may not use)"
 """A placeholder in `held_by` (the subscriptions that block a removal) for names that the token may not see."""
 
@@ -75,7 +75,7 @@ async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
-    """Remove the oldest events of matching streams, up to the limits of one request."""
+    """Remove the oldest events of the streams that match a pattern. Large removals need several requests."""
     if not call.access.covers(query.pattern):
         raise Forbidden(
             f"the token is for the streams {', '.join(call.access.patterns)}: send one of these patterns or a narrower "
@@ -90,7 +90,10 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
 
 
 async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Scavenged]:
-    """In each `held_by`, replace the names of subscriptions that the token may not use with a single `HIDDEN`."""
+    """Return `results` without the names of subscriptions that the token may not use.
+
+    In each `held_by` list, one `HIDDEN` placeholder replaces all such names.
+    """
     if not call.access.patterns or not any(each.held_by for each in results):
         return results
     own = await own_names(call)
@@ -110,7 +113,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         NoQuery,
         "admin",
         "Remove the oldest events of a stream",
-        {200: Response("What was removed, or would be", Scavenged)},
+        {200: Response("What was removed, or what a dry run would remove", Scavenged)},
         Body(SentRemoval),
         problems=(StreamNotFound, StreamTombstoned),
     ),
@@ -121,7 +124,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         Matching,
         "admin",
         "Remove the oldest events of many streams",
-        {200: Response("What was removed, or would be", ScavengedStreams)},
+        {200: Response("What was removed, or what a dry run would remove", ScavengedStreams)},
         Body(SentRemoval),
     ),
 )

@@ -66,8 +66,8 @@ class SeriesPoint(msgspec.Struct, frozen=True):
 class SeriesPoints(msgspec.Struct, frozen=True):
     """The intervals that have values. If `sampled` is true, there were too many events, and only a sample was read.
 
-    If no event in the range has a number in the requested field, `events_without_value` counts the events, and
-    `numeric_fields` suggests some fields of the last event to use instead.
+    Two more fields appear if no event in the range has a number in the requested field. `events_without_value` is the
+    number of events in the range. `numeric_fields` suggests alternatives, taken from the last event.
     """
 
     points: list[SeriesPoint]

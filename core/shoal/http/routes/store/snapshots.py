@@ -74,7 +74,10 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
-    """Raise InvalidRequest if the snapshots exceed one response. A truncated list would look complete to a client."""
+    """Raise InvalidRequest if the snapshots are too large for one response.
+
+    Sending only some of them is not safe, because the client would take the list as complete.
+    """
     size = sum(sizes.values())
     if size > limits.page_bytes and len(sizes) > 1:
         raise InvalidRequest(
@@ -135,7 +138,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         "List snapshots",
         {
             200: Response(
-                "All snapshots. If they total more than `limits.page_bytes`, a 400 error lists their `versions`",
+                "All snapshots. If they take more than `limits.page_bytes`, a 400 error lists their `versions`",
                 responses.SnapshotList,
             )
         },

@@ -104,8 +104,8 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         preconditions.check_known(call.request, ())  # a live response has no ETag
-        # A client may follow a stream that does not exist yet. A permanently deleted stream is refused now, while an
-        # error can still set the HTTP status.
+        # Check for a permanently deleted stream now, while an error can still set the HTTP status. A stream that does
+        # not exist yet is no error, because a client may follow it.
         with suppress(StreamNotFound):  # the read starts after the last version, so it loads no event
             await call.store.streams.read_page(call.stream_id, MAX_VERSION, 1, consistency="local")
         selection = EventFilter(system=True, since=since, until=until)
@@ -164,7 +164,7 @@ async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
         return same
     version = await call.store.streams.get_version(call.stream_id, consistency="local")
     if version < 0:
-        # This read raises the appropriate error: StreamNotFound or StreamTombstoned.
+        # The stream has no events. Read it only to raise the right error: StreamNotFound or StreamTombstoned.
         await call.store.streams.read_page(call.stream_id, None, 1, consistency="local")
     return web.Response(headers=_head_of(call, version))
 
@@ -203,7 +203,10 @@ async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsP
 
 
 def _listed(call: Call, query: StreamListing) -> str | None:
-    """Return one pattern for the requested streams that the token may read, if one exists. Raises Forbidden."""
+    """Return the stream pattern that restricts the listing to streams that the token may read.
+
+    Return None if no restriction is needed, or if no single pattern can express it. Raises Forbidden.
+    """
     covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
     return covering or call.access.confine(query.pattern, "pattern")
 

@@ -101,7 +101,7 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
     count = call.page_limit(sent.count)
 
-    # Check access and pull in one coroutine, so that the subscription cannot change after the check.
+    # One coroutine does both the access check and the pull, so the subscription cannot be replaced between them.
     async def pulled() -> list[Delivered]:
         return await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer)
 
@@ -250,7 +250,10 @@ def _check_own(access: Access, kind: str, selector: Any) -> None:
 
 
 def _check_of(call: Call) -> SubscriptionCheck | None:
-    """Return a function that raises Forbidden for a subscription the token may not use, or None if it may use all."""
+    """Return a function that raises Forbidden if the token may not use a given subscription.
+
+    Return None if the token may use all subscriptions.
+    """
     access = call.access
     return (lambda found: _check_own(access, found.type, found.selector)) if access.patterns else None
 
@@ -421,7 +424,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     _call(
         "/attend",
         keep_alive,
-        "Keep a consumer alive, so that its exit is detected immediately",
+        "Hold a connection open, so that the server notices at once if the consumer exits",
         Response("The connection stayed open for `wait_ms`", Attended),
         bodies.SentKeepAlive,
     ),
