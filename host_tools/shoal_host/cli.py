@@ -22,7 +22,7 @@ def main() -> None:
         if error.name not in {"click", "rich", "sqlite_utils"}:
             raise
         sys.exit(
-            f"shoal: the package {error.name!r} is missing, which comes with shoal[host]. "
+            f"shoal: the package {error.name!r} is missing, which means that shoal[host] is not fully installed. "
             f"Install it: {sys.executable} -m pip install {error.name}"
         )
 

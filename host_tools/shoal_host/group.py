@@ -56,7 +56,10 @@ COMMANDS: Final = {
 """Maps each command name to its `module:attribute`, relative to the package `shoal_host.commands`."""
 
 _WRITE_USERS_FILES: Final = frozenset({"ca", "flash", "image", "keys", "mp", "ota", "provision", "qemu"})
-"""The commands that may write to a network share. None of them runs a node or writes to a data directory."""
+"""The commands that write only the user's own files, and may therefore write to a network share.
+
+None of them runs a node or writes to a data directory.
+"""
 
 SECTIONS: Final = {
     "Events": {

@@ -76,8 +76,8 @@ class Provisioner:
     def new_cards(self, boards: Sequence[BoardTable]) -> list[BoardRecords]:
         """Return the records for blank cards.
 
-        If `boards` replaces every card made so far, the cards start a new cluster. Otherwise they belong to the old
-        one.
+        If `boards` replaces every card made so far, the cards start a new cluster. Otherwise they belong to the
+        existing cluster.
         """
         if {board.node_id for board in boards} >= {*self._founders, *self._made}:
             everybody = self._file.board or boards
@@ -130,7 +130,10 @@ class Provisioner:
         self._starts_over = False
 
     def _checked(self, board: BoardTable, bootstrap_expect: object) -> BoardRecords:
-        """Validate a board's settings without creating anything. The result has only the keys that the user gave."""
+        """Validate a board's settings without creating anything.
+
+        The result contains only the credentials that the user supplied, and no generated ones.
+        """
         if board.https_dir and not self._file.https:
             raise ConfigError("https_dir", "remove either this line or https = false")
         system = system_settings(self._file, board, self._base)
@@ -155,7 +158,8 @@ class Provisioner:
         address = join_address(
             (*_hosts(board), board.node_id)[0], int(str(settings["listen"]).rpartition(":")[2])
         )
-        # By default a node advertises its DHCP address, which the HTTPS certificate does not cover.
+        # With HTTPS, advertise the board's configured address. By default a node would advertise its DHCP address,
+        # which the certificate does not cover.
         if self._file.https:
             shoald.setdefault("advertise", address)
         with as_config_error(board.node_id):  # validate the record by decoding it as the board will

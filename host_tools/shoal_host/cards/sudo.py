@@ -1,4 +1,4 @@
-"""Helpers that act for the user who ran `sudo` instead of for root. Writing a card usually needs sudo."""
+"""Under sudo, which writing a card usually needs, these helpers use the invoking user instead of root."""
 
 from __future__ import annotations
 

@@ -84,7 +84,8 @@ def write_verified(target: Target, pieces: Pieces, advance: Callable[[int], None
 def _check_capacity(target: Target, size: int, nonce: bytes) -> None:
     """Detect a counterfeit card, which stores less than it reports.
 
-    Such a card drops or wraps around writes beyond its real size, so probe sectors spread over it do not all read back.
+    Such a card drops or wraps around writes beyond its real size. The check therefore writes to sectors all over the
+    card, and reads each sector back.
     """
     stride = 1 << (size // _EVEN_PROBES).bit_length()
     powers = (1 << bit for bit in range(MIB.bit_length(), (size - 1).bit_length()))
@@ -95,7 +96,7 @@ def _check_capacity(target: Target, size: int, nonce: bytes) -> None:
     target.sync()
     if any(target.read(offset, SECTOR) != probe for offset, probe in probes.items()):
         raise Failure(
-            f"the card claims {size / 1e9:.1f} GB, but does not store that much. Unless it was removed, it is "
+            f"the card claims {size / 1e9:.1f} GB, but does not store that much. Unless the card was removed, it is "
             "worn out or counterfeit: use another one",
             DAMAGED,
         )

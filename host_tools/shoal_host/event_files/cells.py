@@ -27,10 +27,11 @@ _WITH_COMMA: Final = re.compile(r"-?[0-9]+,([0-9]{1,2}|[0-9]{4,})")
 def number_reader(decimal: str | None, *, with_commas_between: bool) -> Callable[[str], str | None]:
     """Return a function that converts a cell to the text of a JSON number, or raises ValueError.
 
-    The function returns None for an empty cell and for a word that means "no reading".
+    The function returns None for an empty cell and for a placeholder such as "n/a".
 
-    `decimal` is "point", "comma" or None. With None, a point is assumed, but 1.500 is refused because it could mean
-    1500. A comma-separated table may contain 1.500, since locales that mean 1500 do not separate cells with commas.
+    `decimal` is "point", "comma" or None. With None, a point is assumed, but 1.500 is refused, because some locales
+    write 1500 that way. Those locales do not separate cells with commas, so 1.500 is accepted if `with_commas_between`
+    is true.
     """
     sign = _SIGNS[decimal or "point"]
     number = re.compile(rf"-?(0|[1-9][0-9]*)({re.escape(sign)}[0-9]+)?([eE][+-]?[0-9]+)?")

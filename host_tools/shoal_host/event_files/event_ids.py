@@ -48,8 +48,9 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
 class RowIds:
     """Generates event ids for the rows of a table with a time column.
 
-    An id is a hash of the stream, the row's time and content, and the number of identical rows before it. Earlier
-    releases used `with_chained_ids` instead. Rows that they imported are looked up in the stream and keep their ids.
+    An id is a hash of the stream, the row's time and content, and the number of identical rows before it. Older
+    releases of shoal used `with_chained_ids` instead. A row that such a release imported is looked up in the stream and
+    keeps its id.
     """
 
     def __init__(self, stream_id: str) -> None:
@@ -91,7 +92,10 @@ class RowIds:
         return str(UUID(bytes=bytes(raw)))
 
     async def _cover(self, streams: Streams, span: Span) -> None:
-        """Load the ids that `with_chained_ids` gave to stored events in the time range `span`, if not yet loaded."""
+        """Read the stored events in the time range `span`, and remember those whose ids came from `with_chained_ids`.
+
+        Parts of the range that were read before are skipped.
+        """
         read = self._read or Span(span.since_us, span.since_us - 1)
         self._read = Span(min(span.since_us, read.since_us), max(span.until_us, read.until_us))
         for since_us, until_us in ((span.since_us, read.since_us - 1), (read.until_us + 1, span.until_us)):

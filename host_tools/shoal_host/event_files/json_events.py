@@ -99,7 +99,7 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
 def _is_cut(line: bytes) -> bool:
     """Return whether `line` is a truncated JSON value."""
     text = line.decode(errors="ignore")  # the line may end in the middle of a character
-    for rest in ("", "0"):  # "0" completes a truncated number
+    for rest in ("", "0"):  # appending "0" completes a number that was cut off, such as "1."
         try:
             msgspec.json.decode(text + rest)
         except (msgspec.DecodeError, RecursionError) as error:

@@ -83,18 +83,21 @@ class _Header(NamedTuple):
 
     @property
     def fits_all(self) -> bool:
-        """Whether all rows below match the header's columns. The last row may have too few cells."""
+        """Whether all rows below the header fit its columns. Only the last row may have too few cells."""
         misfits = self.below[self.fitting :]
         return not misfits or (len(misfits) == 1 and len(misfits[0]) < len(self.names))
 
     @property
     def has_values(self) -> bool:
-        """Whether a cell is a number, a date or a time. If so, the row may be a title such as `Serial,12345`."""
+        """Whether this candidate header contains a number, a date or a time, as the title `Serial,12345` does."""
         return any(map(_VALUE.match, self.names))
 
     @property
     def first_values(self) -> list[str]:
-        """The first of the next `UNIT_ROWS` + 1 rows that contains a number, a date or a time, or [] if none does."""
+        """The first row below the header that contains a number, a date or a time, or [] if there is none.
+
+        Only `UNIT_ROWS` + 1 rows are searched.
+        """
         rows = (fitted(row, self.names) for row in self.below[: UNIT_ROWS + 1])
         return next((row for row in rows if any(map(_VALUE.match, row))), [])
 
@@ -153,7 +156,10 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
 
 
 def _without_header(sample: list[str], form: TableForm) -> Layout:
-    """Guess the layout of a table that lacks the columns in `form`, so that the error can list its columns."""
+    """Guess the layout of a table that lacks the columns named in `form`.
+
+    The error message can then list the columns that the table does have.
+    """
     header = _best(sample, TableForm(form.separator))
     return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
 
@@ -167,9 +173,9 @@ def _best(sample: list[str], form: TableForm) -> _Header | None:
     best = None
     for header in _headers(sample, form):
         if best is not None and header.names == best.names:
-            break  # the header is repeated here, so the rows in between are data
+            break  # `best` occurs a second time, so it is the header and not a title
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
-            continue  # the competing separator is just a character inside a cell
+            continue  # `best` fits, so this candidate's separator is just text inside a cell
         if header.fits_all and (header.fitting or best is None or form.literal_names):
             best = header
             if not _may_be_title(header):
@@ -186,13 +192,16 @@ def _may_be_title(header: _Header) -> bool:
 
 
 def _could_be_data(row: list[str]) -> bool:
-    """Return whether a row has several non-empty cells and is not a comment. A lone `#` is a column name."""
+    """Return whether a row has several non-empty cells and is not a comment.
+
+    A comment begins with `#`. A first cell that is exactly `#` is a column name, not a comment.
+    """
     return sum(map(bool, row)) > 1 and (row[0] == "#" or not row[0].startswith("#"))
 
 
 def _headers(sample: list[str], form: TableForm) -> Iterator[_Header]:
     """Yield each possible header: a row that has all columns named in `form`, and only title lines above it."""
-    above: list[list[str]] = []  # the earlier rows with several cells, which could be data
+    above: list[list[str]] = []  # the rows above the current line that could be data
     is_first, first_match = True, None
     for at, line in enumerate(sample):
         if _is_blank(line):
@@ -285,7 +294,7 @@ def _has_units(row: list[str], header: _Header, form: TableForm) -> bool:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
-    if all(map(NO_READING.fullmatch, words)):  # a dash can mean "no unit" or "no reading"
+    if all(map(NO_READING.fullmatch, words)):  # a dash may be a missing unit or a missing value
         return bool(others) and not any(others) and set(words) == {"-"}
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
 

@@ -32,7 +32,7 @@ class Lines:
         self.warn = warn
         self.growing = growing
         self.has_end = True  # whether the last line returned had a line end
-        # Whether the last line returned followed zero bytes and may lack its start.
+        # True if zero bytes came directly before the last line returned, so that the line may lack its start.
         self.follows_zeros = False
         self._last_has_end = True
         self._ended = False
@@ -68,7 +68,11 @@ class Lines:
         return line
 
     def ahead(self, count: int) -> Iterator[list[bytes]]:
-        """Peek at the next `count` lines. Yield the list of lines available so far, again after each read."""
+        """Peek at the next `count` lines, without consuming them.
+
+        Yield a list of the lines that are already buffered. Then read more input and yield the list again, until it is
+        complete or the input ends.
+        """
         while True:
             yield [line.rpartition(b"\0")[2] for line in islice(self._ready, count)]
             if self._ended or len(self._ready) >= count or len(self._rest) > LINE_BYTES:
@@ -84,11 +88,14 @@ class Lines:
             )
         elif self.follows_zeros:
             self.warn(
-                f"stored what follows the zero bytes in line {self.number}: check that it is a whole row"
+                f"line {self.number} has zero bytes; only what follows them was stored: check that the row is whole"
             )
 
     def has_more(self) -> bool:
-        """Return whether a non-blank line is buffered. Once `pieces()` is in use, always return True."""
+        """Return whether a non-blank line is buffered.
+
+        After `pieces()` has been called, the input is no longer split into lines, and the result is always True.
+        """
         return self._in_pieces or any(line.strip() for line in self._ready)
 
     def beginning(self, most: int = LINE_BYTES) -> bytes:

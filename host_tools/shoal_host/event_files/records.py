@@ -1,4 +1,4 @@
-"""What an import produces: a record for each event, and a report of warnings and missing readings."""
+"""The results of an import: a record for each event, and a report of warnings and missing values."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ WARNINGS: Final = 100
 class Record(NamedTuple):
     """An event to import, and the number of the line on which it begins.
 
-    Two fields serve to reproduce the event ids of earlier releases, where each id depended on all rows before it:
+    Older releases of shoal derived each event id from all preceding rows. Two fields are needed to reproduce those ids:
 
-    - `is_units` marks a row of units, which those releases stored as an event. It is no longer stored.
-    - `misread` is the event as those releases stored it, if they parsed its time incorrectly.
+    - `is_units` marks a row of units. Older releases stored such a row as an event, but this release does not.
+    - `misread` is the event as older releases stored it, if they parsed its time incorrectly.
     """
 
     line: int
@@ -32,7 +32,7 @@ class Report:
     """Collects an import's warnings, and passes each to the callback `show` immediately."""
 
     def __init__(self, show: Callable[[str], None] | None) -> None:
-        self.no_readings: Counter[str] = Counter()  # the number of "no reading" cells in each column
+        self.no_readings: Counter[str] = Counter()  # per column, the number of cells such as "n/a"
         self.warnings: list[str] = []
         self._show = show
         self._more = 0
@@ -50,7 +50,7 @@ class Report:
             self._add(f"and {self._more} more warnings")
 
     def summary(self) -> str:
-        """Return a phrase that reports how many cells had no reading, or "" if there were none."""
+        """Return a phrase that reports how many cells such as "n/a" became null, or "" if there were none."""
         count = self.no_readings.total()
         columns = ", ".join(f"{cells} in {shown(name)}" for name, cells in self.no_readings.items())
         return (

@@ -23,11 +23,11 @@ class TimedRow(NamedTuple):
     line: int
     event: NewEvent
     when: datetime
-    misread: datetime | None = None  # the wrong time that earlier releases may have stored
+    misread: datetime | None = None  # the wrong time that older shoal releases may have stored
 
     @property
     def since_epoch(self) -> timedelta:
-        """The time since 1970. Compare rows by this value, because comparing `when` ignores clock changes."""
+        """The time since 1970. Compare rows by this value: Python ignores DST when comparing times in one zone."""
         return self.when - EPOCH
 
     @property
@@ -37,9 +37,10 @@ class TimedRow(NamedTuple):
 
 
 class _Before(NamedTuple):
-    """The most recent unambiguous timestamp before the repeated hour.
+    """The last timestamp before the hour that repeats when daylight saving time ends.
 
-    `rows` is the number of consecutive rows with this timestamp. `step` is the interval since the previous timestamp.
+    `rows` is the number of consecutive rows with this timestamp. `step` is the interval between this timestamp and the
+    one before it.
     """
 
     since_epoch: timedelta
@@ -79,9 +80,10 @@ def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
 def _disambiguated(
     held: list[TimedRow], before: _Before | None, after: timedelta | None
 ) -> list[TimedRow] | None:
-    """Assign each row in `held` to the first or second occurrence of the hour, so that the rows are in order.
+    """Resolve the times in `held`, which lie in the hour that repeats when daylight saving time ends.
 
-    Return the adjusted rows, or None if there is no unique assignment.
+    Each row is assigned to the first or second occurrence of that hour, so that the rows are in order. Return the
+    adjusted rows, or None if there is no unique assignment.
     """
     times = [row.since_epoch for row in held]
     turns = {
@@ -115,10 +117,11 @@ def _disambiguated(
 def _is_clock_change(
     rows: list[TimedRow], turn: int, shift: timedelta, before: _Before | None, after: timedelta | None
 ) -> bool:
-    """Return whether the jump in local time at index `turn` is the clock change, not two misordered rows.
+    """Return whether the jump in local time at index `turn` is the end of daylight saving time.
 
-    If 02:30 is followed by 02:29, a clock change would mean a gap of 59 minutes. A gap of over half an hour is accepted
-    only if the other rows are similarly far apart.
+    The jump could also be two rows in the wrong order. If 02:30 is followed by 02:29, a clock change would mean that 59
+    minutes passed between the rows. A gap of over half an hour is accepted only if the other rows are similarly far
+    apart.
     """
     pause = abs(rows[turn].since_epoch - rows[turn - 1].since_epoch)
     times = [row.since_epoch for row in rows]
@@ -129,7 +132,7 @@ def _is_clock_change(
 
 
 def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | None) -> bool:
-    """Return whether `held` looks like the output of an hourly logger, which wrote the same local time twice."""
+    """Return whether `held` looks like hourly data, in which the end of daylight saving time repeats a timestamp."""
     at, shift = held[0].since_epoch, held[0].shift
     neighbours = [each for each in (before and before.since_epoch, after) if each is not None]
     return (

@@ -136,7 +136,8 @@ def _decoded(lines: Lines, undecodable: list[str]) -> Iterator[str]:
 def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[list[str]]) -> Iterator[_Row]:
     """Yield the data rows, skipping repeated headings and truncated rows.
 
-    A row with too few cells counts as truncated only at the end of the file, or next to zero bytes from a power cut.
+    A row with too few cells counts as truncated only if it is the last row, or if it is next to zero bytes. A power cut
+    can leave such bytes in a file.
     """
     short = None
     for row in rows:
@@ -243,7 +244,10 @@ class _Table:
         return event, when
 
     def misread_time(self, row: _Row, when: datetime) -> datetime | None:
-        """Return the wrong time that earlier releases parsed from `row`, or None. `when` is the correct time."""
+        """Return the time that older releases of shoal parsed from `row`, or None if they parsed it correctly.
+
+        `when` is the correct time.
+        """
         if len(self.times) != 1 or self._form.time_format is None:
             return None
         text = fitted(row.cells, self.names)[self.times[0]]
@@ -261,7 +265,10 @@ class _Table:
         return when
 
     def _member(self, line: int, at: int, cells: list[str]) -> bytes:
-        """Return a cell as `"name":value` for the event's JSON, or b"" for an empty cell in an unnamed column."""
+        """Encode the cell in column `at` as the JSON object member `"name":value`.
+
+        Return b"" if the cell is empty and its column has no name.
+        """
         cell = cells[at]
         if not self.names[at]:
             if not cell:
@@ -305,7 +312,10 @@ class _Table:
         return clocks + dates if hour.start() == 0 else dates + clocks
 
     def _check_time_is_whole(self, time_format: str | None, first_row: list[str]) -> None:
-        """Raise InvalidRequest if a column that is not parsed as time seems to hold the time of day or AM/PM."""
+        """Raise InvalidRequest if the time columns seem to be incomplete.
+
+        That is the case if another column appears to hold the time of day, or AM/PM.
+        """
         cells = dict(enumerate(first_row[: len(self.names)]))
         time = " ".join(cells.pop(at, "") for at in self.times)
         is_date = (

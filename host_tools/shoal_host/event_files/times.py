@@ -165,9 +165,10 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
 
 
 def misread_time(text: str, typed_format: str, zone: tzinfo | None) -> datetime | None:
-    """Return the possibly wrong time that earlier releases parsed from `text`, or None if there is no such time.
+    """Parse `text` as older releases of shoal did, in order to recognize rows that they imported.
 
-    Those releases used plain strptime, which ignores zone names and splits digits greedily.
+    Those releases used plain strptime, which ignores zone names and splits digits greedily. Return None if they could
+    not parse `text`, or if the format is not affected by these flaws.
     """
     if zone is None and "%z" not in typed_format:
         return None
@@ -195,7 +196,10 @@ def _fitting_unit(text: str) -> str | None:
 
 
 def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str] | None]:
-    """Parse `text`. Return the time, and the match of any zone that had to be cut out of `text` (or None)."""
+    """Parse `text`, and return the time and the regex match of its time zone.
+
+    The zone is matched separately only if `text` cannot be parsed as a whole. Otherwise the match is None.
+    """
     bare = form and form.removesuffix("%z")
     if (when := _parsed(text, bare)) is not None:
         return when, None
@@ -310,7 +314,8 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
 def _agreed(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
     """Return the UTC offset that the zone abbreviation `name` stands for, chosen from `meanings`.
 
-    If `zone` is given, the offset must be valid in that zone at `when`. Raises ValueError unless exactly one fits.
+    If `zone` is given, the offset must be valid in that zone at `when`. Raises ValueError unless exactly one offset
+    fits.
     """
     if zone is not None and meanings:
         meanings = [offset for offset in meanings if offset in _offsets(when, zone)]

@@ -73,7 +73,10 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
 
 
 def _unattended_environment(u_boot: bytes) -> bytes:
-    """Return U-Boot's built-in environment, changed so that a sensor on the serial port cannot stop the boot."""
+    """Return U-Boot's built-in environment, changed so that serial input cannot interrupt the boot.
+
+    A sensor that is attached to the serial port could otherwise send such input.
+    """
     built_in = u_boot[u_boot.index(b"bootcmd=run ") :].partition(b"\0\0")[0].decode()
     variables = dict(entry.split("=", 1) for entry in built_in.split("\0"))
     return encode_environment(variables | {"bootdelay": "-2"}, _U_BOOT_ENVIRONMENT_BYTES)

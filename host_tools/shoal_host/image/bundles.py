@@ -22,14 +22,17 @@ def slot_extents(manifest: ImageManifest) -> dict[str, Extent]:
 
 
 def make_bundle(image: Path, keys: Path, output: Path) -> None:
-    """Write the bundle for `image`, signed with `keys`, which the image must trust. Raises Failure, OSError."""
+    """Write the update bundle for `image`, and sign it with `keys`.
+
+    Raises Failure, for example if the image does not trust `keys`. May also raise OSError.
+    """
     require("rauc", "mksquashfs")
     manifest = read_manifest(card_layout(), image)
     if not read_certificates(keys).trusted_by(manifest.keyring):
         raise Failure(
             f"{image} trusts {describe_keyring(manifest.keyring)}, so a board that runs it would refuse further "
             f"updates signed with {keys}. Use the same --keys for building and bundling. To move boards to other "
-            "keys, re-sign that bundle with `shoal image sign`, using the keys that the boards trust now",
+            "keys, re-sign the resulting bundle with `shoal image sign`, using the keys that the boards trust now",
             USAGE,
         )
     with TemporaryDirectory(dir=output.absolute().parent, prefix=".bundle-") as temporary:
@@ -80,8 +83,8 @@ def check_signature(bundle: Path, keyring: str) -> None:
             run("rauc", "info", f"--keyring={file}", bundle.absolute())
         except Failure as error:
             raise Failure(
-                f"{bundle} has no valid signature from {describe_keyring(keyring)}. Pass its keys with --keys, or sign "
-                f"it again if the keys were rotated since ({error.detail})",
+                f"{bundle} has no valid signature from {describe_keyring(keyring)}. Pass the signer's keys with "
+                f"--keys, or sign the bundle again if the keys have been rotated ({error.detail})",
                 DENIED,
             ) from error
 

@@ -21,7 +21,10 @@ from cryptography.x509.oid import NameOID
 Role = Literal["root", "intermediate", "release"]
 ROLES: Final[tuple[Role, ...]] = ("root", "intermediate", "release")
 CHAIN_LENGTH: Final = 64
-"""The maximum length of a certificate chain. OpenSSL allows 100, and RAUC limits the size of a signature."""
+"""The maximum length of a certificate chain. It is below OpenSSL's limit of 100.
+
+The chain is part of each signature, and RAUC limits the size of a signature.
+"""
 
 _DEVELOPMENT: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal development")
 _PRODUCTION: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal")
@@ -30,8 +33,8 @@ _PRODUCTION: Final = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "shoal")
 class Certificates(msgspec.Struct, frozen=True):
     """The certificates of a set of signing keys, in PEM.
 
-    `root` and `intermediate` are self-signed. `chain` and `root_chain` hold the certificates, newest first, that link
-    the current intermediate and the current root to earlier authorities.
+    `root` and `intermediate` are self-signed. `chain` links the current intermediate to the authorities from before
+    each key rotation, and `root_chain` does the same for the current root. Both list the newest certificate first.
     """
 
     root: str
@@ -50,7 +53,10 @@ class Certificates(msgspec.Struct, frozen=True):
         return _key_id(_load(getattr(self, role)))
 
     def trusted_by(self, keyring: str) -> bool:
-        """Return whether `keyring` trusts these keys, directly or through a rotation. Only names are compared."""
+        """Return whether `keyring` trusts these keys, directly or through a key rotation.
+
+        This compares X.509 names, and does not verify signatures.
+        """
         issuers = {_load(each).issuer for each in (self.release, *self.chain)}
         return any(each.subject in issuers for each in _load_all(keyring))
 
@@ -68,7 +74,10 @@ def first_certificates(keys: dict[Role, EllipticCurvePrivateKey], *, development
 def rotate_authorities(
     old: Certificates, old_root: EllipticCurvePrivateKey, keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    """Return certificates for new intermediate and release keys. `keys["root"]` is `old_root` or its successor."""
+    """Return certificates for new intermediate and release keys.
+
+    `keys["root"]` is the new root key if the root is rotated too. Otherwise it is `old_root`.
+    """
     return _below_root(_Identity(_load(old.root).subject, old_root), old.root_chain, keys)
 
 
@@ -95,7 +104,8 @@ def describe_keyring(keyring: str) -> str:
 def _below_root(
     issuer: _Identity, chain: tuple[str, ...], keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    # Give the root a new X.509 name. New images trust only this name, so they reject all earlier certificates.
+    # Give the root a new X.509 name. New images trust only this name, which revokes all certificates that were issued
+    # under the previous name.
     root = _identity(keys, "root", development=_DEVELOPMENT in issuer.name)
     root_chain = (_certify(root, issuer), *chain)[:CHAIN_LENGTH]
     return Certificates(_certify(root, root), *_signers(issuer, chain, keys), root_chain)
@@ -116,7 +126,10 @@ def _signers(
 
 
 def _identity(keys: dict[Role, EllipticCurvePrivateKey], role: Role, *, development: bool) -> _Identity:
-    """Pair the key for `role` with a random X.509 name. A counter could repeat after a backup is restored."""
+    """Pair the key for `role` with a new X.509 name.
+
+    The name is random, because sequential names could repeat after the keys are restored from a backup.
+    """
     name = x509.NameAttribute(NameOID.COMMON_NAME, f"{role} {x509.random_serial_number() % 2**64:016x}")
     return _Identity(x509.Name([_DEVELOPMENT if development else _PRODUCTION, name]), keys[role])
 

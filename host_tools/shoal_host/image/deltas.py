@@ -64,7 +64,8 @@ def _versions() -> Path:
 def _find_base(bundle: Bundle, version: str) -> Path | None:
     """Return the cached build of `version` that the board most likely runs, or None if there is none.
 
-    The newest build is preferred, but a build that is identical to `bundle` comes last.
+    The newest build is preferred. A build that is identical to `bundle` is the last choice, because a board that needs
+    the update is unlikely to run that build.
     """
     itself = None
     for entry in entries(_versions(), quote(bundle.compatible, safe="")):
@@ -96,7 +97,8 @@ def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
 def _window_offset(base: bytes, segment: bytes, position: int) -> int:
     """Return the offset of the window of `base` against which `segment` is diffed.
 
-    The segment's data may have moved between versions, so the window is centred where samples of it occur in `base`.
+    The segment's data may have moved between versions. Samples of the segment are therefore searched for in `base`, and
+    the window is centred on the matches.
     """
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):

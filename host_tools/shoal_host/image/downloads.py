@@ -24,7 +24,7 @@ def unpack_debian(recipe: Recipe, directory: Path) -> None:
     run(
         "mmdebstrap",
         *("--mode=chrootless", "--variant=extract", "--architectures=arm64"),
-        "--skip=check/chrootless",  # the check is for installation scripts, and none are run
+        "--skip=check/chrootless",  # that check guards against package scripts, and none are run
         "--components=main,non-free-firmware",
         f"--include={','.join(recipe.packages)}",
         f"--extract-hook={describe}",

@@ -125,7 +125,7 @@ def _create(directory: Path, *, development: bool) -> None:
 
 
 def _save(directory: Path, certificates: Certificates, keys: dict[Role, EllipticCurvePrivateKey]) -> None:
-    """Write the private keys, then the certificates. The old keys stay in use until that last write."""
+    """Write the private keys, then the certificates. A rotation takes effect only when the certificates are written."""
     write_durably(directory / ".gitignore", b"*\n", mode=0o644)
     for role, key in keys.items():
         pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())

@@ -32,7 +32,8 @@ def name_of(client: str, number: int) -> str:
 def placed_event(event: dict[str, Any]) -> Placed:
     """Convert an event from an HTTP response to a `Placed`, the form in which the lab records events."""
     name, data = event["event_id"], event["data"]
-    # If the store generated the event id, derive the event's name from its data instead.
+    # The lab identifies an event by its client-chosen id. If the store generated the id, rebuild the client's name for
+    # the event from the event's data.
     if not name.startswith("client-") and "client" in data:
         name = name_of(data["client"], data["n"])
     return Placed(

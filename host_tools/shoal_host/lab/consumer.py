@@ -14,7 +14,7 @@ _DEFINITION: Final = {
     "type": "all",
     "start_from": "beginning",
     "ack_timeout_ms": 2_000,
-    "max_retries": 1_000,  # so that no event is parked
+    "max_retries": 1_000,  # high enough that the subscription never gives up on an event
     "backoff_ms": [100],
     "strategy": "round_robin",
 }
@@ -42,7 +42,11 @@ class Consumer:
                 await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
     async def take(self) -> list[dict[str, Any]] | None:
-        """Pull one batch of events, and usually acknowledge it. Return the batch, or None if the pull failed."""
+        """Pull one batch of events and return it, or return None if the pull failed.
+
+        The batch is acknowledged, except that about one batch in ten is left unacknowledged to test redelivery. The
+        final drain acknowledges every batch.
+        """
         if not self._subscribed:
             subscribe = self._caller.begin("subscribe")
             if await _try_send(subscribe, "PUT", _PATH, _DEFINITION) is None:

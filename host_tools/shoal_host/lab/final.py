@@ -38,7 +38,10 @@ def digest(events: Sequence[Placed]) -> str:
 
 
 async def _converge(nodes: Sequence[LabNode]) -> list[str]:
-    """Wait until all nodes report the same head position. Return [], or a list of one message on a timeout."""
+    """Wait until all nodes report the same head position, and return [].
+
+    On a timeout, return a list with one message that describes the difference.
+    """
     heads: list[int | None] = []
     try:
         async with asyncio.timeout(CONVERGE_S):

@@ -72,7 +72,7 @@ class Proxy:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def drop(self) -> None:
-        """Close all current connections, as a restarting router would."""
+        """Close all current connections, but keep accepting new ones."""
         for task in self._tasks:
             task.cancel()
 

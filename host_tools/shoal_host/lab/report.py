@@ -114,7 +114,10 @@ def _count(sorted_us: Sequence[int], begin_us: int, end_us: int) -> int:
 
 
 def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
-    """Return a message for each fault that the run failed to test, for example because no append succeeded."""
+    """Return a message for each kind of fault that the run did not really test.
+
+    For example, the fault was never injected, or no append succeeded around it.
+    """
     found = []
     for row in rows:
         if row.times == 0:

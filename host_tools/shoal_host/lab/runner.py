@@ -81,7 +81,7 @@ async def _run_episodes(
     recorder: Recorder,
     log: Callable[[str], None],
 ) -> None:
-    """Run the fault episodes one after another under load. A late episode still gets its full length."""
+    """Run the fault episodes one after another under load. An episode that starts late is not shortened."""
     injector = Injector(cluster, lambda what: log(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
     async with Workload(plan_.clients, plan_.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
@@ -115,7 +115,10 @@ async def _record_final_state(cluster: LabCluster, plan_: Plan, recorder: Record
 
 
 async def _restart_all(cluster: LabCluster) -> None:
-    """Kill all nodes at once, to check that acknowledged events are on disk and not only in memory."""
+    """Kill all nodes at once and restart them, so that events that were held only in memory are lost.
+
+    The final check then shows whether all acknowledged events were on disk.
+    """
     await asyncio.gather(*(node.kill() for node in cluster.nodes))
     await cluster.start_all()
 
@@ -148,7 +151,10 @@ async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
 
 
 async def _without_unsupported_faults(plan_: Plan, log: Callable[[str], None]) -> Plan:
-    """Drop delay faults from a plan that uses namespaces if `netem` is missing, unless the user requested them."""
+    """Return the plan without delay faults if it uses namespaces and the kernel lacks `netem`.
+
+    If the user chose the kinds of faults explicitly, the plan is returned unchanged.
+    """
     if plan_.network != "namespaces" or plan_.kinds_requested or "delay" not in plan_.kinds:
         return plan_
     if await namespaces.why_not(delays=False) or not await namespaces.why_not(delays=True):

@@ -26,9 +26,9 @@ _BEFORE_S: Final = 2.0
 class Fault(msgspec.Struct, frozen=True):
     """One fault of one node.
 
-    `target` is the node's index, or None for whichever node is the leader at injection time. `outwards` says whether a
-    one-way cut blocks outgoing or incoming traffic. `amount_ms` is the added network or disk latency. If `once` is set,
-    `amount_ms` is instead the length of a single disk stall.
+    `target` is the node's index, or None for whichever node is the leader at injection time. A one-way cut blocks
+    outgoing traffic if `outwards` is true, and otherwise incoming traffic. `amount_ms` is the added network or disk
+    latency. If `once` is set, `amount_ms` is instead the length of a single disk stall.
     """
 
     kind: Kind

@@ -119,7 +119,7 @@ class Client:
         if isinstance(error, WrongExpectedVersion):
             self._remember_version(stream_id, error.actual)
         elif error.outcome == "unknown":
-            if "event_id" in events[0]:  # events without ids must not be retried
+            if "event_id" in events[0]:  # without ids, a retry could store the events twice
                 self._in_doubt = stream_id, events, expected
             if stream_id == self._name:
                 self._own_version = None
@@ -197,7 +197,10 @@ class Workload:
         self._tasks.append(asyncio.create_task(client.run(self._stop), name=client.name))
 
     def check(self) -> None:
-        """Re-raise the exception of any failed client, which means a bug in the lab or an invalid response."""
+        """Re-raise the exception of any failed client.
+
+        A client fails only on a bug in the lab or an invalid response.
+        """
         for task in self._tasks:
             if task.done():
                 task.result()

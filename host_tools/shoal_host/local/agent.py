@@ -1,6 +1,6 @@
-"""Runs the board agent next to a node that `shoal up` started, and prints the agent's readings.
+"""Runs the board agent next to a node that `shoal up` started, and prints the metrics that the agent appends.
 
-If the node starts to require tokens while it runs, this module creates a token for the agent and for itself.
+If the node starts to require tokens while it runs, a token is created. Both the agent and this module use that token.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class LocalAgent:
         self._child: Child | None = None
 
     async def start(self) -> None:
-        """Start the agent with the current token."""
+        """Start the agent process, and pass it the node's current access token."""
         self._used_token = self._node.token.text
         urls = " ".join((self._node.url, *self._node.others))
         arguments = ["-m", "shoal_device.agent", "--url", urls, "--node", self._node.node_id]
@@ -65,7 +65,10 @@ class LocalAgent:
 
 
 async def show_readings(node: LocalNode) -> None:
-    """Print one line per reading. On an error, print the error and return; the node keeps running."""
+    """Print a line for each of the agent's measurements. On an error, print the error and return.
+
+    The node keeps running in that case.
+    """
     after: int | None = None
     while True:
         used = node.token.text

@@ -127,4 +127,4 @@ async def _line(stream: asyncio.StreamReader) -> bytes:
 
 
 def discard(line: str) -> None:
-    """Ignore a line of output. The last lines are still shown if the process exits unexpectedly."""
+    """Ignore a line of output. `Child` still keeps the last lines, to show them after an unexpected exit."""

@@ -70,8 +70,9 @@ class LocalCluster:
 
     async def _leader_when_ready(self) -> str | None:
         infos = await self._infos()
-        # Skip the check for stores if tokens are in use, because a token that is limited to certain streams cannot list
-        # stores. Nodes that require tokens have run before, so their stores exist.
+        # Normally wait until every node lists its stores. Skip that if tokens are in use, because a token that is
+        # limited to certain streams cannot list stores. Nodes that require tokens have run before, so their stores
+        # exist.
         limited = any(token.text for token in self._tokens)
         return _leader_id(infos) if all(info and (info["stores"] or limited) for info in infos) else None
 

@@ -116,7 +116,7 @@ def issue_identities(directory: Path, node_ids: Sequence[str]) -> dict[str, Path
             reason = error.strerror or error
             raise ConfigError(
                 "--data-dir",
-                f"{directory.parent} cannot be used: {reason}; choose another, or correct its permissions",
+                f"{directory.parent} cannot be used: {reason}; correct its permissions, or choose another directory",
             ) from error
     return places
 

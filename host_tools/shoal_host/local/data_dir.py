@@ -26,7 +26,10 @@ def has_board(data_dir: Path) -> bool:
 
 
 def require_board(data_dir: Path) -> None:
-    """Raise NotFound if no node was ever started on `data_dir`, or ConfigError if it contains several nodes."""
+    """Check that `data_dir` is the data directory of one node.
+
+    Raises NotFound if no node was ever started on it, and ConfigError if it contains several nodes.
+    """
     refuse_cluster(data_dir)
     if not has_board(data_dir):
         raise NotFound(f"no node has been started on {data_dir}; pass another directory with --data-dir")

@@ -118,8 +118,8 @@ async def start_node(
     try:
         info = await _until_ready(child, url, token.text, "/readyz" if wait_ready else "/livez")
     except Died as error:
-        # Find a more specific exit code by reopening the directory. Skip this if there are `options`: the node may be a
-        # cluster member, whose directory must not be opened as a single node.
+        # shoald's exit code is generic, so open the data directory in this process to get the specific error. Skip this
+        # if there are `options`: the node may be a cluster member, whose directory must not be opened as a single node.
         if error.exit_code == ERROR and not options:
             error.exit_code = await _code_of_opening(data_dir)
         raise

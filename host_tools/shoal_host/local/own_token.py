@@ -11,16 +11,19 @@ from shoal.security.tokens import TokenFile, check_sendable, find, make_token
 OWN_NAME: Final = "shoal up"
 _ROLE: Final = "append"
 _STREAMS: Final = ("board-*",)
-"""The streams that board agents write to. The node's name is not yet known when the token is created."""
+"""The streams that the token may access. A pattern is needed, because the node's name is not yet known.
+
+A board agent writes to the stream `board-NAME`.
+"""
 
 
 class OwnToken:
     """The access token that `shoal up` uses for one of its nodes.
 
-    - `given` is the value of SHOAL_TOKEN. Without it, a temporary token is created that can only read and append to the
-      streams `board-*`.
-    - `text` is the token to send, or None while the node requires none. A running node may start to require one.
-    - `name` must differ for each node, because the nodes of a cluster share their tokens.
+    - `given` is the user's token from SHOAL_TOKEN. If there is none, a temporary token is created. The temporary token
+      can only read and append to the streams `board-*`.
+    - `text` is the token to send, or None while the node requires no token. That can change while the node runs.
+    - `name` labels the temporary token. It must differ for each node, because a cluster's nodes share their tokens.
     """
 
     def __init__(self, data_dir: Path, given: str | None, name: str = OWN_NAME) -> None:
@@ -33,9 +36,9 @@ class OwnToken:
         self._made: set[str] = set()
 
     def begin(self) -> None:
-        """Revoke tokens that a killed earlier run left behind, and create a token if the node requires one.
+        """Revoke tokens left behind by a `shoal up` that was killed, and create a token if the node requires one.
 
-        No other run may be using the data directory, because its token would be revoked too.
+        No other `shoal up` may be using the data directory, because its token would be revoked too.
         """
         for token in self._file.tokens():
             if token.name == self._name and token.id not in self._made:
@@ -43,7 +46,7 @@ class OwnToken:
         self.renew()
 
     def renew(self) -> None:
-        """Create a token if the node requires one and the current one is invalid. Never replace the user's token."""
+        """Create a token if the node requires tokens and `text` is not valid. Never replace the user's own token."""
         if self._given or not self._file.guards():
             return
         if self.text is not None and find(self._file.tokens(), self.text) is not None:

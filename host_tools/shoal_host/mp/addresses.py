@@ -22,7 +22,7 @@ from shoal_host.mp.settings import Settings
 from shoal_host.terminal.exits import USAGE, Failure
 
 LOOPBACK_ADVICE: Final = """\
-The device has a loopback address for the node. That works only with the unix port on this machine.
+The device has a loopback address for the node. That works only if MicroPython runs on this machine.
 For a real device, stop the node and let it listen on the network:
   shoal tokens create --role admin --data-dir ./shoal-data > admin.token
   shoald --data-dir ./shoal-data --listen 0.0.0.0:4589
@@ -67,7 +67,7 @@ def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | No
             )
     discovery = settings.discovery
     if has_loopback(urls):
-        discovery = False  # a local test must not send discovery probes to the network
+        discovery = False  # loopback URLs mean a test on this machine, which must not probe the network
     elif has_loopback(settings.urls):
         discovery = None
     return replace(settings, urls=urls, ca=ca, discovery=discovery)

@@ -82,7 +82,7 @@ def deploy_to(
     active, version = _confirmed(files)
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
-    _activate(files, active, version)  # stop any trial update, because its slot is overwritten next
+    _activate(files, active, version)  # cancel any unconfirmed update: its slot is overwritten next
     _fill(files, idle, program.application, step)
     _fill(files, _LIBRARY, program.library, step)
     if (main := files.read("main.py")) and main != MAIN:
@@ -108,7 +108,7 @@ def _confirmed(files: DeviceFiles) -> tuple[str, int]:
     try:
         state = slots.decode(files.read(slots.STATE_FILE) or "")
     except (ValueError, TypeError):
-        state = slots.decode()  # the device uses the same default if its state file is damaged
+        state = slots.decode()  # fall back to the default state, as the device itself does
     return state["slot"], state["version"]
 
 
@@ -119,5 +119,5 @@ def _fill(
         step(f"copying {directory}/{name} ({number} of {len(wanted)})")
         files.write(f"{directory}/{name}", content)
     for name in files.names(directory):
-        if name not in wanted:  # MicroPython would import a leftover .py file instead of the new .mpy
+        if name not in wanted:  # remove stale files: MicroPython would prefer an old .py to a new .mpy
             files.remove(f"{directory}/{name}")

@@ -37,7 +37,10 @@ CHIPS: Final = {
 
 
 def chip_of(firmware: bytes) -> Chip:
-    """Return the chip that `firmware` was built for. Raises Failure if the chip is unknown or could not boot it."""
+    """Return the chip that `firmware` was built for.
+
+    Raises Failure if the chip is unknown, or if the firmware has no partition table and so cannot boot.
+    """
     chip = CHIPS.get(int.from_bytes(firmware[12:14], "little"))
     if chip is None:
         known = ", ".join(chip.name for chip in CHIPS.values())

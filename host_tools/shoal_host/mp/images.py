@@ -44,7 +44,8 @@ def build_image(files: Mapping[str, bytes], geometry: Geometry) -> bytes:
             block_count=size // BLOCK_BYTES,
             read_size=32,
             prog_size=geometry.program_bytes,
-            cache_size=4 * geometry.program_bytes,  # matches MicroPython; limits the size of inline files
+            # As in MicroPython; littlefs inlines files up to this size.
+            cache_size=4 * geometry.program_bytes,
             disk_version=_DISK_VERSION,
         )
         for path, content in files.items():

@@ -71,7 +71,7 @@ def _copy(files: DeviceFiles, step: Callable[[str], None]) -> dict[str, bytes]:
     names, contents = files.names(_DIRECTORY), {}
     for number, name in enumerate(names, 1):
         step(f"reading file {number} of {len(names)}")
-        if (content := files.read(f"{_DIRECTORY}/{name}")) is not None:  # the client may have deleted it
+        if (content := files.read(f"{_DIRECTORY}/{name}")) is not None:  # None if deleted since the listing
             contents[name] = content
     return contents
 

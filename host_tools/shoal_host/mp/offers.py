@@ -44,7 +44,8 @@ def publish_release(
 
     if version:
         return upload(version)
-    running = [device.version or 0 for device in devices]  # may be ahead of a cluster restored from backup
+    # After a restore, these may exceed the offered version.
+    running = [device.version or 0 for device in devices]
     try:
         return upload(max([_offered_version(cluster, target), *running]) + 1)
     except AlreadyExists as error:  # a withdrawn release had this version or a higher one

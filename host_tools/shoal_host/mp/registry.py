@@ -35,8 +35,8 @@ def present_or_new_settings(target: Target, directory: Path, name: str) -> Setti
     """Return the device's saved settings. If there are none, return new, unsaved settings with a fresh key."""
     if settings_path(directory, name).exists():
         return load_settings(directory, name)
-    # Do not generate a key for a registered device. Backups contain no keys, so a restored cluster would accept the new
-    # key and lock the real device out.
+    # Do not generate a key for a registered device. A cluster that was restored from a backup has lost the device's
+    # key. Such a cluster would accept the new key, and lock the real device out.
     if any(device.name == name for device in registered_devices(target)):
         raise _other_key(directory, name)
     ota_key = release_key(directory).public_key().public_bytes_raw().hex()
@@ -75,7 +75,7 @@ def revoke_key(target: Target, directory: Path, name: str) -> None:
     try:
         _request(target, "DELETE", f"/{name}")
     finally:
-        retire_settings(directory, name)  # even if the response is lost, never register this key again
+        retire_settings(directory, name)  # even on an error, because the node may have revoked the key
 
 
 def _request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:

@@ -151,8 +151,11 @@ class SerialDevice:
 
 
 def _twice(ask: Callable[[], T]) -> T:
-    """Call `ask` twice to detect corruption on the serial line. Return the result, or raise ValueError."""
+    """Call `ask` twice and return the result. Raises ValueError if the two results differ.
+
+    A difference means that data was corrupted on the serial line.
+    """
     result = ask()
     if ask() != result:
-        raise ValueError("the device gave two different responses")
+        raise ValueError("the device gave different responses to the same request")
     return result

@@ -64,7 +64,9 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
     def __post_init__(self) -> None:
         if self.discovery is True:
-            raise ValueError("`discovery` cannot be true: leave it out to turn discovery on")
+            raise ValueError(
+                "`discovery` cannot be true: discovery is on by default, so leave the setting out"
+            )
 
     def rotated(self, key: str, salt: str) -> Settings:
         """Return the settings with a new key derived from `key` and `salt`. `key` is added to `former_keys`."""
@@ -75,7 +77,8 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     def for_device(self, present: Identity | None) -> bytes:
         """Return the dev.json to write to a device. `present` is the identity that the device has now.
 
-        If the device has rotated its key and this machine has no record of that, the device's key is kept.
+        The device may have a newer key than these settings, from a rotation that was not recorded on this machine. In
+        that case the device's key is kept.
         """
         key = self.key
         if present and present.key_id == self.key_id and present.key not in self.host.former_keys:

@@ -80,7 +80,7 @@ class Sender:
 
         def progress(received: int, _total: int) -> None:
             nonlocal begun
-            if begun:  # skip the first call, which reports bytes from an earlier upload
+            if begun:  # the first report counts bytes that the board already had from an interrupted upload
                 self.sent_bytes += max(0, received - work.done)
             begun = True
             work.advance(received - work.done)

@@ -76,7 +76,7 @@ def require_open(plan: Plan | None) -> Plan:
 def claim(found: Plan | None, goal: str, runner: str, *, resume: bool) -> Plan:
     """Return the plan that the process `runner` must store to begin a rollout or to take one over.
 
-    `found` is the currently stored plan. Raises Failure if it does not allow this rollout to begin or resume.
+    `found` is the currently stored plan. Raises Failure if `found` does not allow this rollout to begin or resume.
     """
     if resume and (planned := require_open(found).goal) != goal:
         raise Failure(

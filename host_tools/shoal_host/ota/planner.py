@@ -30,7 +30,10 @@ def problems(members: Sequence[Member]) -> str:
 
 
 def costs_quorum(members: Sequence[Member], name: str) -> bool:
-    """Return whether restarting `name` would stop the cluster from committing events. False for a lone member."""
+    """Return whether restarting `name` would stop the cluster from committing events.
+
+    A cluster with a single member is exempt, because it cannot be updated without an outage.
+    """
     voters = [each for each in members if each.role != "learner"]
     if len(members) == 1 or all(each.name != name for each in voters):
         return False
@@ -39,7 +42,10 @@ def costs_quorum(members: Sequence[Member], name: str) -> bool:
 
 
 def successor(members: Sequence[Member], name: str) -> str | None:
-    """Return a healthy follower to take over from the leader `name`. None if there is none, or `name` does not lead."""
+    """Return a healthy follower that can take over from the leader `name`.
+
+    Return None if there is no such follower, or if `name` is not the leader.
+    """
     if not any(each.name == name and each.role == "leader" for each in members):
         return None
     return next((each.name for each in members if each.role == "follower" and not each.problem), None)

@@ -1,7 +1,7 @@
-"""Executes the planner's steps on a cluster, deriving the remaining work from the boards' current state.
+"""Runs a rollout: executes the planner's steps on a cluster, based on the boards' current state.
 
-The stored plan acts as a lock. Before each step, the process appends the plan with an expected version. If another
-process has paused or taken over the rollout, that append fails and this process stops.
+The rollout's plan is stored in a stream, and acts as a lock. Before each step, the process appends the plan with an
+expected version. If another process has paused or taken over the rollout, that append fails and this process stops.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ _REREAD_S: Final = 2
 REQUEST_S: Final = 15
 """A restart must be requested within this many seconds of being recorded in the plan, or not at all."""
 TAKE_OVER_S: Final = 3 * REQUEST_S
-"""After taking over a rollout, wait this long for a restart that the previous process may still request."""
+"""How long to wait after taking a rollout over from another process, which may still request a restart."""
 
 
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
-    """Begin or resume a rollout, and return the finished plan. Raises ShoalError if it ends in any other way."""
+    """Begin or resume a rollout, and return the finished plan. Raises ShoalError if the rollout does not finish."""
     async with open_cluster(target) as cluster:
         asked = await cluster.ask_all()
     views(asked)  # raises if no board responds
@@ -88,7 +88,7 @@ class _Rollout:
     async def _is_replaced(self) -> bool:
         try:
             found, _ = await read_plan(self.store)
-        except Unavailable:  # safe to continue: no step can begin until the plan can be written
+        except Unavailable:  # assume not: each step first writes the plan, which detects a takeover
             return False
         return found is None or found.runner != self.plan.runner
 
@@ -190,7 +190,7 @@ class _Rollout:
         later = (await self._healthy()).devices.get(name)
         if later is not None and _processes(later) != _processes(confirmed):
             raise Failure(
-                f"{name}, its store or its agent has restarted with version {version}: see `shoal device status`"
+                f"{name} or one of its services restarted while running version {version}: see `shoal device status`"
             )
 
 

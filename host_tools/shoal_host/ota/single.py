@@ -21,7 +21,8 @@ from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 class SingleUpdate:
     """Updates or rolls back the single board that `target` names.
 
-    If `target` is the board's repair port, `store_url` is the board's usual address. All methods may raise ShoalError.
+    A board whose store is not working responds on a separate repair port. If `target` names that port, `store_url` is
+    the board's usual address. All methods may raise ShoalError.
     """
 
     target: Target
@@ -62,7 +63,7 @@ class SingleUpdate:
         status = await client.status()
         try:
             await cluster.view(url)
-        except NotFound:  # the repair port serves only /v1/device
+        except NotFound:  # no store responded, so `url` is the agent's repair port
             store_url = self.store_url or usual_store_url(url)
             return Board(status, client, cluster.device(store_url)), store_url
         return Board(status, client), url
@@ -75,14 +76,15 @@ class SingleUpdate:
 
 
 def usual_store_url(repair_url: str) -> str:
-    """Return the usual URL of the board whose repair port is at `repair_url`.
+    """Return a board's usual URL, given the URL of the repair port that it opens while its store is down.
 
-    Raises Failure if the port is nonstandard, as with port forwarding: a guessed URL could leak the token.
+    Raises Failure if `repair_url` has a nonstandard port, as with port forwarding. The usual port is then unknown, and
+    a wrong guess could send the token to another server.
     """
     parts = urlsplit(repair_url)
     if parts.port != REPAIR_PORT:
         raise Failure(
-            f"{repair_url} is a repair port, which closes once the store works again: pass the board's usual "
+            f"{repair_url} is a temporary repair port, which closes once the store works again: pass the board's usual "
             "address with --store-url",
             USAGE,
         )

@@ -16,7 +16,11 @@ _ELECTION_S: Final = 5
 
 
 class Survey(NamedTuple):
-    """A snapshot of a cluster. `urls` covers the members that responded, `devices` those that run the image."""
+    """The state of a cluster at one moment.
+
+    `urls` has an entry for each member that responded. `devices` has an entry for each member that runs shoal's
+    firmware image.
+    """
 
     members: list[Member]
     urls: dict[str, str]
@@ -68,7 +72,8 @@ def problem_of(
     - `member`: the member's state according to the leader.
     - `own`: its state according to itself.
     - `device`: the status of its board agent.
-    - `committed`: a slightly earlier commit index, which the member must have reached. Under load, lag is rarely 0.
+    - `committed`: the commit index that the member must have reached. It is slightly out of date on purpose, because
+      under load a healthy member always lags a little.
     """
     if own is None or not member["alive"]:
         return "does not respond"
@@ -94,7 +99,7 @@ async def prepare_restart(cluster: ClusterClient) -> None:
 
     Raises Failure if the cluster might lose its quorum.
     """
-    why = "it is still the leader"
+    why = "the board is still the leader"
     async for _ in polls(_ELECTION_S):
         try:
             view = await cluster.view(cluster.urls[0])

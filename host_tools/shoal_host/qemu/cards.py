@@ -41,7 +41,8 @@ def make_cards(image: Path, cards: list[Path]) -> None:
     if len(cards) == 1:
         boards = [BoardTable(cards[0].stem, shoald={"mode": "single"})]
     with TemporaryDirectory() as keys_dir:
-        # In a cluster, take only one reading a minute. Replicating one per second would overload a small host.
+        # In a cluster, the boards append their metrics only once a minute. Replicating an event per second would
+        # overload a small host.
         settings = SettingsFile(_CLUSTER, https=False, reading_interval_s=1 if len(cards) == 1 else 60)
         provisioner = Provisioner(settings, Path(), Path(keys_dir))
         for card, records in zip(cards, provisioner.new_cards(boards), strict=True):

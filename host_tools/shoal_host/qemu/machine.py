@@ -94,7 +94,10 @@ class Machine:
         self._process.wait()
 
     def new_messages(self) -> list[str]:
-        """Return shoal's console lines since the previous call. Raises Failure if the emulator has exited."""
+        """Return the lines that shoal has printed on the console since the previous call.
+
+        Raises Failure if the emulator has exited.
+        """
         if self._process.poll() is not None:
             last = self.console.read_text(errors="replace").strip().splitlines()[-2:]
             raise Failure(f"the emulator has ended: {' '.join(last)} (see {self.console})")

@@ -36,7 +36,7 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
         with allowing_shares():
             sync_directory(path.parent)
     except BaseException as error:
-        # Remove the file even if it was already renamed to `path`. Otherwise a retry would fail, as `path` exists.
+        # Remove the file even if it was already renamed to `path`. Otherwise a retry would fail because `path` exists.
         with suppress(OSError):  # do not mask the original error
             part.unlink()
         if isinstance(error, OSError):

@@ -29,7 +29,7 @@ CODES_HELP: Final = (
     "or it is unavailable, 6 token missing or insufficient, 7 damaged data, 130 Ctrl-C."
 )
 
-# The first match applies, so each subclass comes before its base class.
+# Maps error classes to exit codes. The first matching class is used, so each subclass comes before its base class.
 _EXIT_CODES: Final[tuple[tuple[type[errors.ShoalError], int], ...]] = (
     (errors.InvalidRequest, USAGE),
     (errors.ConfigError, USAGE),

@@ -134,7 +134,7 @@ Example:
 )
 @target_options
 def list_(target: Target, *, as_json: bool) -> None:
-    """List the store's alarms, and what each is currently firing for."""
+    """List the store's alarms, and show which are firing and why."""
     found = _with_alarms(target, lambda alarms: alarms.list())
     if as_json:
         print_json(found)

@@ -125,9 +125,10 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     cluster's streams, verifies the copy, and moves the data directory aside. Then start the node, and it is
     added. It is safe to repeat an interrupted adoption.
 
-    Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new
-    positions and times, and keeps the snapshots that it has already. If the cluster has the beginning of a stream, the
-    rest is appended. If the cluster has different events in a stream of the same name, nothing is written.
+    Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new positions
+    and times, and keeps the snapshots that it has already. If the cluster already has the first events of a stream,
+    only the later events are appended. If the cluster has different events in a stream of the same name, nothing is
+    written.
     """
     body: dict[str, Any] = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
     if adopt is None:
@@ -262,7 +263,9 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
         )
     body = {"node_id": node_id, "cluster_id": cluster_id}
     done = with_cluster(target, lambda client: client.post(client.urls[0], "recover", body))
-    text = f"{node_id} continues alone from entry {view['last_index']}; wipe the other nodes, then add them"
+    text = (
+        f"{node_id} continues alone from log entry {view['last_index']}; wipe the other nodes, then add them"
+    )
     _done(done, text, as_json=as_json)
 
 
@@ -347,7 +350,7 @@ def _warning(view: View) -> list[str]:
     others = [m["id"] for m in view["members"] if m["id"] != view["node_id"]]
     return [
         f"{view['node_id']} of {view['cluster_id']} has entry {view['last_index']} of term {view['last_term']}.",
-        "It will continue as a cluster of one.",
+        "This node will continue as a cluster of one.",
         "Acknowledged events that only the other nodes had are lost, and their positions are assigned again.",
         f"These nodes must never run again with their data: {', '.join(others) or 'none'}.",
     ]

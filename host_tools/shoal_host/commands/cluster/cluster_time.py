@@ -70,8 +70,8 @@ def time(
     Nodes whose clocks are synchronised keep their own time.
 
     --shift corrects events that got their time from a wrong clock. It shows what will change, and asks first. Only
-    clock_time changes, and --take-back undoes the correction. Events with an occurred_at keep that time. --now and
-    corrections need a token with the role admin.
+    the events' field clock_time changes. --take-back undoes a correction. Events with an occurred_at keep that time.
+    --now and corrections need a token with the role admin.
     """
     asked = [
         now,
@@ -79,7 +79,9 @@ def time(
         take_back is not None,
     ]
     if sum(asked) > 1 or (to_position is not None and from_position is None):
-        raise InvalidRequest("choose one: --now, a correction (which events, and --shift), or --take-back")
+        raise InvalidRequest(
+            "choose one: --now, a correction (--shift with a range of events), or --take-back"
+        )
     if take_back is not None:
         with_cluster(target, lambda client: client.take_back(target.store, take_back))
         _done({"taken_back": take_back}, f"correction {take_back} is undone", as_json=as_json)

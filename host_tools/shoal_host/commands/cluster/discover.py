@@ -94,7 +94,10 @@ def discover(
 
 
 async def listen(config: Config, secret: bytes, duration_s: float) -> tuple[list[Peer], list[str]]:
-    """Run discovery for `duration_s`. Return the nodes found, and any other addresses found. Raises OSError."""
+    """Run discovery for `duration_s`. Return the nodes found, and the addresses found without a node name.
+
+    Raises OSError.
+    """
     from shoal.base.clock import SystemClock
     from shoal.discovery.discovery import Discovery
 

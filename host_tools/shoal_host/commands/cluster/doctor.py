@@ -89,7 +89,10 @@ async def _examine(config: str | None, target: Target) -> list[Row]:
 
 
 def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIdentity | None]:
-    """Load the local node's configuration and keys, if any, and add the results to `rows`. This call blocks."""
+    """Load the local node's configuration and keys, and add the results to `rows`. This call blocks.
+
+    Return (None, None) if no cluster node is configured on this machine.
+    """
     from shoal.__main__ import read_config
     from shoal.discovery.discovery import read_secret
     from shoal.security.identity import load_identity
@@ -107,7 +110,7 @@ def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIden
     try:
         if {"multicast", "mdns"} & set(settings.discovery.methods):
             read_secret(settings.discovery)
-        rows.append(("secret", "ok", "beacons can be signed", ""))
+        rows.append(("secret", "ok", "discovery announcements can be signed", ""))
     except ConfigError as error:
         rows.append(("secret", "FAILS", str(error), "give all nodes of the cluster the same secret"))
     try:
@@ -162,17 +165,22 @@ def event_times(health: dict[str, Any]) -> Iterator[Row]:
     """Warn if a node reports that its event timestamps disagree with its clock."""
     match health.get("clock"):
         case {"disagreement": "order-ahead"}:
-            seen = "a clock was once ahead, so new events get timestamps in the future, which keeps them in order"
+            seen = (
+                "a clock was once ahead, so new events get future timestamps, which keep all events in order"
+            )
             todo = "use `clock_time`, which says when an event happened; `shoal cluster time` can correct it"
             yield ("events", "warning", seen, todo)
         case {"disagreement": "clock-not-believed"}:
-            seen = "the node does not trust its clock, so new events get a time that is different from the clock's"
+            seen = "the node does not trust its clock, so it gives new events a different time than the clock shows"
             todo = "synchronise its clock (chrony, systemd-timesyncd), or run shoal cluster time --now"
             yield ("events", "warning", seen, todo)
 
 
 async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Row]:
-    """Compare the node's time for new events with this machine's clock. The HTTP `date` is the fallback."""
+    """Compare the time that the node would give a new event with this machine's clock.
+
+    If the node does not report that time, use `date`, the Date header of the node's HTTP response.
+    """
     apart_ms = 0
     try:
         view = await client.time(url)
@@ -217,7 +225,7 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Row]:
                 "discovery",
                 "warning",
                 f"no node is found by {methods}{seeds}",
-                "nothing, if the seeds list the other nodes",
+                "no action is needed if the seeds list the other nodes",
             )
         ]
     return [
@@ -268,7 +276,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
     except (OSError, TimeoutError, ValueError) as error:
         return (
             step,
-            "FAILS" if node_id else "warning",  # the cluster may work without an unreachable seed
+            "FAILS" if node_id else "warning",  # only warn about a seed: the cluster may not need it
             f"no connection: {str(error) or 'timed out'}",
             "check the power, shoald, the firewall and peer_listen",
         )
@@ -277,7 +285,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
             step,
             "FAILS",
             f"{subject.node_id} responds at that address",
-            "two nodes have one address, or their names were swapped",
+            "check whether two nodes share an address, or have swapped names",
         )
     return (step, "ok", "its certificate belongs to this cluster", "")
 

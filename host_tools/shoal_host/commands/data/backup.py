@@ -71,7 +71,7 @@ async def _download(
     def take(piece: bytes) -> None:
         try:
             file.write(piece)
-        except OSError as error:  # convert the error, or it would be mistaken for a connection error
+        except OSError as error:  # the caller would mistake a plain OSError for a connection error
             raise unwritable(path, error) from error
         digest.update(piece)
 

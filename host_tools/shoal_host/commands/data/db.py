@@ -47,9 +47,9 @@ _store_option = click.option(
 def db() -> None:
     """Inspect the SQLite file of a store on this machine, without changing it.
 
-    The newest events may be missing, because they are only in the journal until SQLite commits. `shoal read`
-    and `shoal query` show all events of a running node. The view `events` joins the tables into one row per
-    event.
+    The newest events may be missing: a node writes events to its journal first, and commits them to SQLite later.
+    `shoal read` and `shoal query` show all events of a running node. The view `events` joins the tables into one row
+    per event.
     """
 
 

@@ -51,8 +51,8 @@ def restore(
     the same command again.
 
     Start the result with `shoald --data-dir DIR`. It is a new node with the events, streams, snapshots and
-    subscriptions of the old one, but without its tokens. To start a cluster from the node, pass the --node-id and
-    --cluster-id of its certificate here, and start it with --mode cluster.
+    subscriptions from the backup, but without access tokens. To start a cluster from the new node, pass the --node-id
+    and --cluster-id that are in the new node's certificate, and start shoald with --mode cluster.
 
     With --json it prints one document: {"data_dir", "node_id", "cluster_id"}.
     """

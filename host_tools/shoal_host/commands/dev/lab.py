@@ -88,8 +88,8 @@ def lab(
     must have no gaps, and reads must be linearizable. Every event must be delivered, and must not be delivered
     again after its consumer acknowledged it.
 
-    For each fault the report shows how often it was injected, which traffic it hit, and the longest time
-    without an acknowledgement while no other node had a fault. The exit code is 1 if a check fails or a fault
+    For each fault the report shows how often it was injected, which traffic it hit, and the longest time without an
+    acknowledgement. That time ignores periods with two faults at once. The exit code is 1 if a check fails or a fault
     hit no traffic. The same --seed repeats the faults and clients, but not their exact timing.
     """
     from shoal_host.lab.recorder import read_lines

@@ -224,7 +224,7 @@ class _SingleNode:
         stream = f" board-{node.node_id}" if self._interval_s is not None else ""
         url = "" if node.url == DEFAULT_URL else f" --url {node.url}"
         print_status(f"Follow it from another terminal: {own_name()} tail{stream}{url}")
-        print_status("Ctrl-C stops it; the data stays.\n")
+        print_status("Ctrl-C stops the node; the data stays.\n")
 
 
 def _log(line: str) -> None:

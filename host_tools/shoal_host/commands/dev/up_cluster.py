@@ -122,7 +122,10 @@ async def _start(cluster: LocalCluster) -> str:
 def _start_tasks(
     cluster: LocalCluster, first: LocalNode, leader: str, agent: LocalAgent | None, *, as_json: bool
 ) -> list[asyncio.Task[None]]:
-    """Start and return tasks that supervise the agent, print readings and leader changes, and read the keyboard."""
+    """Start the background tasks, and return them.
+
+    The tasks supervise the board agent, print its measurements, print leader changes, and read the keyboard.
+    """
     tasks = [] if agent is None else [asyncio.create_task(agent.supervise())]
     if as_json:
         return tasks
@@ -157,7 +160,10 @@ async def _read_keys(cluster: LocalCluster) -> None:
 
 
 async def run_keys(cluster: LocalCluster, keys: str) -> str:
-    """Run a command such as `k2` (kill node 2) and return a message. `s` starts, `p` pauses and `c` continues."""
+    """Run a keyboard command such as `k2`, and return a message for the user.
+
+    The letter is the action (kill, start, pause or continue), and the number selects the node.
+    """
     match, count = _KEYS.fullmatch(keys.strip()), len(cluster.places)
     if match is None or int(match[2]) > count:
         return f"type k, s, p or c and a node from 1 to {count}: kill, start, pause, continue"
@@ -171,7 +177,9 @@ async def run_keys(cluster: LocalCluster, keys: str) -> str:
         await cluster.kill(number)
         return f"{name} was killed and stays down, s{number + 1} starts it"
     child.send_signal(signal.SIGSTOP if action == "p" else signal.SIGCONT)
-    return f"{name} is paused, c{number + 1} lets it continue" if action == "p" else f"{name} continues"
+    return (
+        f"{name} is paused; type c{number + 1} to let it continue" if action == "p" else f"{name} continues"
+    )
 
 
 async def _restart(cluster: LocalCluster, number: int) -> str:
@@ -191,7 +199,7 @@ def _announce(cluster: LocalCluster, leader: str, *, as_json: bool) -> None:
         print_status(
             f"The node {one_line(node.node_id)} listens at {node.url}, its data is in {node.data_dir}"
         )
-    print_status(f"{one_line(leader)} leads; append and read at any node:")
+    print_status(f"{one_line(leader)} is the leader. You can append and read at any node:")
     print_status(f'  {own_name()} append greetings said \'{{"text": "hello"}}\' --url {nodes[-1].url}')
     print_status(f"  {own_name()} read greetings --url {nodes[0].url}")
     if sys.stdin.isatty():

@@ -239,7 +239,9 @@ def _records(
     """Parse `lines` in the format `form` into events. Raises click.UsageError if an option does not suit the format."""
     whole = common.event_type == "-"
     if common.event_id is not None:
-        raise click.UsageError("put ids into the lines (TYPE -), or let --deduplicate generate them")
+        raise click.UsageError(
+            "--event-id is for one event: put ids into the lines (TYPE -), or let --deduplicate generate them"
+        )
     if form in {"csv", "tsv"}:
         table = table or TableForm()
         if whole != (table.type_column is not None):
@@ -251,7 +253,9 @@ def _records(
     if table is not None:
         raise click.UsageError("the options for columns apply only to a table: add --format csv")
     if whole and (common.metadata or common.tags):
-        raise click.UsageError("with TYPE -, put ids into the lines, and metadata and tags too")
+        raise click.UsageError(
+            "with - as TYPE, each line is a whole event: put ids into the lines, and also metadata and tags"
+        )
     make = whole_event if whole else event_of(common)
     return read_json_events(lines, make, arrays=whole or form == "json", of_file=of_file)
 
@@ -260,7 +264,7 @@ def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record
     """Yield `records`. If the input starts with a JSON array of objects, warn that it becomes a single event."""
     if re.match(rb"\s*\[\s*\{", lines.beginning()):
         note(
-            "shoal: a line that is an array is one event; --format json makes an event of each of its elements"
+            "shoal: an array on one line becomes a single event; --format json makes an event of each of its elements"
         )
     yield from records
 

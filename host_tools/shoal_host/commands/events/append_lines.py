@@ -50,8 +50,8 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
 class Appender:
     """Appends events whose ids may have been used in a stream that has since been deleted.
 
-    Such an append raises EventDeleted, unless `reuses_ids` is true. Even then, only the ids from one deletion can be
-    reused: the first deletion that an append runs into.
+    Such an append raises EventDeleted, unless `reuses_ids` is true. Permission to reuse ids covers only one deletion,
+    the first that an append encounters. Ids from any other deletion still raise EventDeleted.
     """
 
     def __init__(self, *, reuses_ids: bool) -> None:
@@ -67,7 +67,11 @@ class Appender:
         *,
         skip_known: bool = False,
     ) -> Appended:
-        """Call `Streams.append`. On EventDeleted, retry if `reuses_ids` is set, or else suggest --reuse-ids."""
+        """Call `Streams.append`, and handle EventDeleted.
+
+        If `reuses_ids` is set, retry with permission to reuse the deleted ids. Otherwise add a note that suggests
+        --reuse-ids to the error.
+        """
         append = partial(store.streams.append, stream_id, expected_version, events, skip_known=skip_known)
         try:
             return await append(reuse_ids=self._deletion)
@@ -98,9 +102,9 @@ class LineAppends:
     ) -> None:
         self.result: Appended | None = None
         self.count = 0
-        self.known = 0  # how many of the events in `count` were already stored
-        self.timeless = 0  # how many of the events in `known` were stored without their times
-        self.misread = 0  # how many of the events in `known` were stored with a wrong time
+        self.known = 0  # how many of the `count` events were duplicates of stored events
+        self.timeless = 0  # how many duplicates were originally stored without `occurred_at`
+        self.misread = 0  # how many duplicates were originally stored with a wrong time
         self._row_ids = RowIds(stream_id) if are_timed_rows else None
         self._may_be_chained = True
         self._skips_known = expected_version == ANY_VERSION
@@ -153,15 +157,16 @@ class LineAppends:
             await self._append(store, rest)
 
     async def _recognise(self, store: Store, batch: list[Record]) -> None:
-        """Count the leading rows of `batch` that an earlier release imported, with ids from `with_chained_ids`.
+        """Count the leading rows of `batch` that were already imported by an older release of shoal.
 
-        Raises WrongExpectedVersion at the first new row. The lookup is an append with an impossible expected version,
-        which stores nothing but reports duplicates. A read would miss events that have since been removed.
+        Older releases took event ids from `with_chained_ids`. The rows are looked up by appending them with an
+        impossible expected version, which stores nothing but reports duplicates. A read would miss events that have
+        since been removed. Raises WrongExpectedVersion at the first new row.
         """
         self._sending = [record.line for record in batch]
         timed = [record.misread or record.event for record in batch]
         timeless = [msgspec.structs.replace(event, occurred_at=None) for event in timed]
-        for events in (timed, timeless):  # the first release stored rows without their times
+        for events in (timed, timeless):  # shoal's first release stored no `occurred_at`
             with suppress(EventIdReused):
                 result = await self._appender.append(store, self._stream_id, MAX_VERSION, events)
                 self._count(result, len(events))
@@ -209,7 +214,8 @@ class LineAppends:
         if not result.duplicate and self._expected_version != ANY_VERSION:
             self._expected_version = int(result)
         elif self._expected_version not in {ANY_VERSION, STREAM_EXISTS}:
-            # Never lower the expected version: a duplicate may have been stored at an earlier version.
+            # The events were already stored, so `result` may be an old stream version. Never lower the expected
+            # version.
             self._expected_version = max(self._expected_version, int(result))
 
     def _explain(self, error: ShoalError) -> None:
@@ -227,7 +233,7 @@ class LineAppends:
         at = re.match(r"/events/(\d+)", error.pointer)
         error.detail = f"{_lines(self._sending[int(at[1])] if at else self._sending)}: {error.detail}"
         error.args = (error.detail,)
-        # Nodes on shoal's first release do not know the field `occurred_at`.
+        # A node that runs shoal's first release rejects the field `occurred_at`, so suggest an update.
         if self._row_ids is not None and error.pointer.endswith("/occurred_at"):
             error.add_note(
                 "the times of rows need feature level 2: update every node, then run `shoal cluster confirm`"

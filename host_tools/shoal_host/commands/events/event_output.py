@@ -67,7 +67,10 @@ class EventOutput:
                 print_event(event)
 
     def finish(self, document: dict[str, Any], more: str | None) -> None:
-        """Print the collected events (as part of `document` with --json), and `more`, a hint about the next page."""
+        """Print the collected events. With --json they are added to `document`.
+
+        `more` is a hint that tells the user how to get the next page.
+        """
         if self._as_json:
             print_json(document | {"events": [event_fields(event) for event in self._events]})
         elif self._as_csv:

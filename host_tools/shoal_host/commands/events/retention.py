@@ -101,7 +101,7 @@ def set_(
 
 
 def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> None:
-    """Tell the user which policy `wanted` replaces, and which policies would remove events earlier than `wanted`."""
+    """Tell the user if the new policy `wanted` replaces one of `others`, or is overruled by a stricter one."""
     for other in others:
         if other.name == wanted.name and other != wanted:
             note(f"this policy replaces {_described(other)}")
@@ -150,7 +150,7 @@ Example:
 def list_(target: Target, *, as_json: bool) -> None:
     """List the policies of the store.
 
-    Also says which policies overrule others, and why removal by age is waiting.
+    The command also says which policies overrule others. If an age limit does not apply yet, it says why.
     """
     found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
     if as_json:

@@ -136,7 +136,7 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
                 young = await store.streams.read_event(each.stream_id, each.first_version)
                 notes.append(
                     f"older events of {visible(each.stream_id)} stay because they come after version {young.version}, "
-                    f"which is dated {young.clock_time}. To remove it and the older events, pass --before-version"
+                    f"which is dated {young.clock_time}. To remove it along with those events, pass --before-version"
                 )
     return notes
 

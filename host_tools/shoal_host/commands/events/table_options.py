@@ -26,7 +26,9 @@ class Zone(click.ParamType[tzinfo]):
             return value
         try:
             if value[:1] in {"+", "-"}:
-                return datetime.strptime(value, "%z").tzinfo or self.fail("it has no offset", param, ctx)
+                return datetime.strptime(value, "%z").tzinfo or self.fail(
+                    "the value has no offset from UTC", param, ctx
+                )
             return ZoneInfo(value)
         except (ValueError, OSError, ZoneInfoNotFoundError):
             return self.fail(

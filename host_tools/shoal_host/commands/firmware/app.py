@@ -51,7 +51,7 @@ def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> Non
         cursor = (await client.log("app")).cursor
         await client.change("POST", "/app", Install(sha256))
         if not as_json:
-            note(f"Installed. Checking in {watch_s} s that it stays running.")
+            note(f"Installed. Checking in {watch_s} s that the program is still running.")
         await asyncio.sleep(watch_s)
         found = await client.status()
         service = found.system.services.get("app")

@@ -107,7 +107,9 @@ def flash(
         except Failure as error:
             if done:
                 rest = " ".join(f"--node-id {each.provisioning.node_id}" for each in boards[done:])
-                error.add_note(f"to write only the remaining cards, use {rest} instead of --count")
+                error.add_note(
+                    f"to write only the remaining cards, run the command again with {rest} instead of --count"
+                )
             raise
         provisioner.written(board)
         cards.append(card | {"node_id": board.provisioning.node_id})

@@ -127,13 +127,15 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
     """
     output, keys = _prepare(output or file.with_suffix(".raucb")), keys or development_keys()
     if output.exists() and output.samefile(file):
-        raise click.BadParameter("this is the image itself: choose another file", param_hint="--output")
+        raise click.BadParameter(
+            "the output would overwrite the image: choose another file", param_hint="--output"
+        )
     make_bundle(file, keys, output)
     remember_version(file)
     _show_bundle(output, keys, as_json=as_json)
     if read_manifest(card_layout(), file).keyring != read_certificates(keys).keyring:
         note(
-            "The image was built before a key rotation, so it still trusts the replaced keys. Rebuild to revoke them."
+            "The image predates a key rotation, so it still trusts the replaced keys. Rebuild it to revoke them."
         )
 
 
@@ -145,8 +147,8 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
 def sign(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -> None:
     """Sign a bundle again, for boards that trust other keys.
 
-    A board that installs the bundle then trusts the keys built into the image. The old signature is not
-    checked: use `shoal image inspect` for that.
+    The new signature does not change the keys built into the image, which a board trusts after the update. The old
+    signature is not checked: use `shoal image inspect` for that.
     """
     output, keys = _prepare(output or file), keys or development_keys()
     sign_bundle(file, keys, output)

@@ -61,7 +61,7 @@ def rotate(role: Role, directory: Path, *, as_json: bool) -> None:
         note("Back up the directory again, and keep the root key off this machine.")
         note(
             one_line(
-                f"Boards accept the old keys until you update them: build a new image with --keys {directory}"
+                f"Until a board is updated, it accepts the old keys: build a new image with --keys {directory}"
             )
         )
 

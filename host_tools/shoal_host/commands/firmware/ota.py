@@ -116,8 +116,8 @@ def _single(*, target: Target, store_url: str | None, allow_outage: bool) -> Sin
 def confirm(*, target: Target, as_json: bool) -> None:
     """Keep a board's newly installed version, without health checks.
 
-    A board normally confirms a new version by itself, once its health checks pass. The feature level does not change:
-    see `shoal cluster confirm`.
+    A board normally confirms a new version by itself, once its health checks pass. This command does not activate the
+    version's new data formats: `shoal cluster confirm` does that.
     """
 
     async def keep(client: DeviceClient) -> DeviceStatus:
@@ -154,7 +154,7 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
         if stores:
             plan, _ = with_store(replace(target, urls=stores), read_plan)
     except ShoalError as error:
-        note(one_line(f"the plan of a rollout cannot be read: {error}"))
+        note(one_line(f"the state of the latest rollout cannot be read: {error}"))
     _show(
         {"boards": boards, "rollout": plan}, [*lines, *(_plan_lines(plan) if plan else ())], as_json=as_json
     )
@@ -198,7 +198,7 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def rollout(**options: Any) -> None:
     """Update a cluster one board at a time, the leader last.
 
-    Pass one BUNDLE for each kind of board. The rollout stops at the first board that falls back.
+    Pass one BUNDLE for each kind of board. The rollout stops if a board falls back to its previous version.
     """
     _roll_out(resume=False, **options)
 
@@ -266,6 +266,6 @@ def _plan_lines(plan: Plan) -> Iterator[str]:
     if plan.reason:
         yield f"  Reason: {plan.reason}"
     if plan.remaining:
-        yield f"  Boards to finish: {', '.join(plan.remaining)}"
+        yield f"  Boards still to update: {', '.join(plan.remaining)}"
     if plan.restart is not None and plan.state != "failed":
         yield f"  The restart of {plan.restart.board} has begun; that board confirms or falls back by itself."

@@ -57,7 +57,7 @@ def provision(
         settings = replace(settings, ssh_keys=(*settings.ssh_keys, str(ssh_key.absolute())))
     provisioner = Provisioner(settings, file.parent if file else Path(), ca_dir)
     disk = examine(card)
-    if disk is None:  # check a plain file first: opening it changes its permissions
+    if disk is None:  # check that the file is an image before `open_target` changes its permissions
         read_manifest(card_layout(), card)
     with open_target(card, disk) as target:
         read_manifest(card_layout(), card)
@@ -85,7 +85,7 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
     try:
         previous = read_record(card, block, Provisioning)
     except ValueError:
-        previous = None  # the record is damaged; rewriting it repairs it
+        previous = None  # a damaged record is treated as missing, and is written anew
     if previous is not None:
         if node_id not in {None, previous.node_id}:
             raise Failure(
@@ -105,8 +105,8 @@ def _pending(card: Card) -> Credentials:
     try:
         pending = read_record(card, card_layout().blocks["credentials"], Credentials)
     except ValueError:
-        # An interrupted write damaged the record. A board that has booted no longer needs it, because the board has
-        # copied its keys to the data partition.
+        # An interrupted write damaged the credentials record. That is harmless if the board has booted, because the
+        # board has then copied its keys to the data partition.
         pending = None
     if pending is None and not has_booted(card_layout(), card):
         raise Failure(

@@ -84,7 +84,7 @@ def _require_free(port: int) -> None:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:
         raise Failure(
-            f"port {port} is in use: stop the program that uses it, or choose another with --port", USAGE
+            f"port {port} is in use: stop the program that uses it, or choose another port with --port", USAGE
         ) from error
 
 
@@ -93,7 +93,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
     if existing := sorted(directory.glob("board-?.img")):
         if existing != cards or not (directory / TOKEN_FILE).exists():
             raise Failure(
-                f"{directory} does not contain {len(cards)} cards and a token: pass another --cards-dir, or remove it",
+                f"{directory} does not contain {len(cards)} cards and a token: remove it, or pass another --cards-dir",
                 USAGE,
             )
         print_status(

@@ -58,11 +58,12 @@ def deploy(
 ) -> None:
     """Copy the client, settings and application to a device.
 
-    The application in APP_DIR goes into the idle slot, which becomes active once every file is verified. The
-    log and a rotated key stay as they are. Files are compiled if the MicroPython on --port can load them.
+    A device has two slots for applications. APP_DIR is copied to the idle slot, which becomes active once every file
+    is verified. The device keeps its event log, and its key if the key was rotated. Files are compiled if the
+    MicroPython on --port can load them.
     """
     settings = load_settings(mp_dir, name)
-    program = read_program(app_dir, compiled=False)  # fail on errors before interrupting the device
+    program = read_program(app_dir, compiled=False)  # validate before interrupting the device
     compiled, retries = False, 0
     with steps(quiet=as_json or port is None) as step:
         if port and not folder:
@@ -116,8 +117,8 @@ def image(
 ) -> None:
     """Build the whole file system of a new device.
 
-    FILE gets a littlefs image with the files of `shoal mp deploy`, in the UF2 format if its name ends in .uf2. It
-    contains the device's key. Writing it to a device erases the log there.
+    FILE gets a littlefs image with the files of `shoal mp deploy`, in the UF2 format if its name ends in .uf2. The
+    image contains the device's key. Writing the image to a device erases the device's event log.
     """
     settings, geometry, is_uf2 = load_settings(mp_dir, name), BOARDS[board], file.suffix.lower() == ".uf2"
     with steps(quiet=as_json) as step:

@@ -89,8 +89,9 @@ def _row(device: RegisteredDevice) -> tuple[object, ...]:
 def logs(source: Path, *, as_json: bool) -> None:
     """Show the events in the flash log of a device.
 
-    SOURCE is a serial port, a raw image of the flash, or the folder of the unix port. A device on a port is interrupted
-    and then restarted. The oldest events shown may have been delivered already. With --json, each record is one line.
+    SOURCE is a serial port, a raw image of the flash, or a directory written by `shoal mp deploy --folder`. A device
+    on a serial port is interrupted and then restarted. The oldest events shown may have been delivered already. With
+    --json, each record is one line.
     """
     with steps(quiet=True) as step:
         records = read_log(source, step)

@@ -81,7 +81,8 @@ def provision(
     The device gets the addresses of the cluster's nodes, and for HTTPS the certificate in --ca-file. The password for
     --wifi is asked for, or read from standard input.
 
-    Running it again keeps the key and any settings that you omit, and registers the key again on a restored node.
+    If you run the command again, the device keeps its key and any settings that you omit. The key is registered
+    again, which is needed after a node was restored from a backup.
     """
     if every and not any((name, ssid, release_target, streams, urls)):
         _register_all(target, mp_dir, as_json=as_json)
@@ -181,7 +182,7 @@ def rotate(target: Target, name: str, *, mp_dir: Path, as_json: bool) -> None:
     if as_json:
         print_json({"name": name, "rotating": True})
     else:
-        click.echo(f"{name} changes its key at its next contact")
+        click.echo(f"{name} will change its key when it next contacts a node")
         note(one_line(f"Back up {settings_path(mp_dir, name)} again."))
 
 

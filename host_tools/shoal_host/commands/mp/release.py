@@ -51,8 +51,8 @@ def release(
 ) -> None:
     """Sign the application in APP_DIR and offer it to devices.
 
-    Each device installs the release at its next contact, and returns to its previous version if the new one fails.
-    The outcome is an event in the stream device-NAME.
+    Each device installs the release when it next contacts a node, and returns to its previous version if the new one
+    fails. The outcome is an event in the stream device-NAME.
     """
     if withdraw:
         if version or source:

@@ -35,7 +35,7 @@ _WHAT_NOW: Final[dict[Step, str]] = {
 
 
 class _EnrolmentFailed(Failure):
-    """Like `errors.Unreachable`, with advice for a node that is being enrolled."""
+    """A node could not be enrolled. The error code is that of `errors.Unreachable`, but the advice differs."""
 
     code = "unreachable"
     title = "The node could not be enrolled"
@@ -173,9 +173,9 @@ Example:
 def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_json: bool) -> None:
     """Give a copied card its own identity, NODE_ID.
 
-    Boards with copies of one card have the same identity, so only one of them can be in a cluster. Stop the
-    copy's shoald first. The copy gets its own name, key and certificate, and keeps its access tokens. Its
-    events belong to the original, so they are moved aside within its data directory.
+    Boards with copies of one card have the same identity, so only one of them can be in a cluster. Stop the copy's
+    shoald first. The copy gets its own name, key and certificate, and keeps its access tokens. The copied events
+    belong to the original board, so they are moved aside within the copy's data directory.
     """
     from shoal.security import identity
     from shoal.security.authority import load_authority
@@ -238,7 +238,7 @@ def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
     if as_json:
         print_json(_authority_fields(ca_dir, now))
     else:
-        click.echo(f"{step} is done; {_WHAT_NOW[step].format(ca_dir=ca_dir)}")
+        click.echo(f"the step {step} is done; {_WHAT_NOW[step].format(ca_dir=ca_dir)}")
 
 
 @ca.command(

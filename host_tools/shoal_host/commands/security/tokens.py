@@ -170,7 +170,7 @@ def _file_in(data_dir: Path) -> TokenFile:
 def _how_to_open(file: TokenFile, *, shared: bool) -> str:
     if shared:
         return ""
-    return f". To let every program on this machine do everything again, remove {file.path}"
+    return f". To let every program on this machine do everything without a token, remove {file.path}"
 
 
 def _warn_first_token(first: Token, *, asks: bool) -> None:

@@ -102,8 +102,8 @@ def subscribe(
     """Consume the subscription NAME: show and acknowledge each event, until Ctrl-C or SIGTERM.
 
     An acknowledged event is not delivered again to any consumer of NAME. To see events without acknowledging, use
-    `shoal subscription watch`. An event is acknowledged once it is written to a pipe, so use --count instead of
-    `head` to see only a few.
+    `shoal subscription watch`. To see only a few events, use --count. Do not pipe into `head`: an event is
+    acknowledged once it is written to the pipe, even if nobody reads it.
 
     If the subscription does not exist, it is created. Select its events with STREAM, --all, --type, --pattern,
     --payload or --tag.
@@ -145,7 +145,10 @@ def _selection(
     tags: tuple[str, ...],
     any_tag: bool,  # noqa: FBT001
 ) -> Selection | None:
-    """Return the subscription type and selector from the options, or None. Raises UsageError if they conflict."""
+    """Return the subscription type and selector that the options specify, or None if no option selects events.
+
+    Raises UsageError if the options conflict.
+    """
     asked: list[Selection] = []
     if stream_id is not None:
         asked.append(("stream", stream_id))
@@ -185,9 +188,10 @@ async def _existing(store: Store, name: str) -> Selection:
 
 
 async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...], *, as_json: bool) -> Any:
-    """Return a selector that requires all of `tags`, unless subscription `name` already matches any of them.
+    """Return a selector for events that have all of `tags`.
 
-    Earlier releases created subscriptions that match any tag, and those must keep working.
+    Older releases of shoal created subscriptions for events with any of the tags. If `name` is such a subscription,
+    return an any-tag selector, so that the subscription keeps working.
     """
     try:
         found = await store.subscriptions.get(name)

@@ -245,7 +245,7 @@ Examples:
 @click.argument("to", metavar="TO", type=START)
 @target_options
 def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
-    """Continue NAME at the beginning, the end, or a position.
+    """Move the checkpoint of the subscription NAME.
 
     TO is `beginning`, `end` or a position. Every later event is delivered again, and is no longer parked.
     """
