@@ -107,7 +107,7 @@ async def test_a_sum_with_too_many_digits_is_refused_with_the_remedy(
     path = f"/v1/streams/s/aggregate?finalize={finalize}"
     reply = await server.call("GET", path, headers={"Accept": accept})
     assert (reply.status, reply.code, reply.json["outcome"]) == (400, "invalid-request", "not-applied")
-    assert "at=" in reply.json["detail"]
+    assert "`at`" in reply.json["detail"]
     one = await server.call("GET", f"{path}&at=0", headers={"Accept": accept})
     assert one.status == 200
 

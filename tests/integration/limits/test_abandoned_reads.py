@@ -148,7 +148,7 @@ async def test_the_read_queue_is_limited_in_length_and_time_and_leaks_no_slot() 
     async with turns.take():
         leaving, waiting = asyncio.create_task(scan()), asyncio.create_task(scan())
         await asyncio.sleep(0)
-        with pytest.raises(TooBusy, match="2 scans are waiting"):
+        with pytest.raises(TooBusy, match="2 scans are already waiting"):
             await scan()
         leaving.cancel()
         with pytest.raises(Timeout, match="busy for 20 ms"):

@@ -200,7 +200,7 @@ def test_options_are_those_of_the_subscription_and_another_definition_is_a_confl
     found = shoal.json("subscription", "show", "sub")
     assert (found["start_from"], found["ordered"], found["strategy"]) == (2, True, "by_stream")
     assert (found["max_in_flight"], found["ack_timeout_ms"], found["max_retries"]) == (7, 900, 1)
-    assert "another selector" in shoal("subscribe", "sub", "b", code=3).stderr
+    assert "a different selector" in shoal("subscribe", "sub", "b", code=3).stderr
 
 
 def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> None:
