@@ -21,7 +21,7 @@ def lowest(project: dict[str, Any]) -> dict[str, str]:
     extras = project["optional-dependencies"]
     found = {}
     for requirement in (*project["dependencies"], *(each for extra in EXTRAS for each in extras[extra])):
-        bound = re.fullmatch(r"([\w.-]+)>=([\d.]+)", requirement)
+        bound = re.fullmatch(r"([\w.-]+)>=([\d.]+)(;.+)?", requirement)
         if bound is None:
             raise ValueError(
                 f"write {requirement!r} in pyproject.toml with its lowest version, as name>=1.2.3"
