@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Literal
 
+from shoal.accel import native
 from shoal.base.wildcard import compile_wildcard, wildcard_to_regex
 
 __all__ = [
@@ -33,13 +33,13 @@ __all__ = [
 
 
 def is_native() -> bool:
-    """Return False: there is no native implementation, because `re` and `str` already match in C."""
-    return False
+    """Return whether the C extension matches wildcards over lists. Regular expressions always use `re`."""
+    return native.load(native.EXTENSION) is not None
 
 
-def implementation() -> Literal["native", "python"]:
+def implementation() -> native.Implementation:
     """The name of the implementation in use."""
-    return "native" if is_native() else "python"
+    return native.name(is_native())
 
 
 def wildcard_match(text: str, pattern: str) -> bool:
@@ -70,6 +70,9 @@ def has_suffix(text: str, suffix: str) -> bool:
 
 def filter_by_wildcard(texts: Iterable[str], pattern: str) -> list[str]:
     """The texts that match the wildcard."""
+    if extension := native.load(native.EXTENSION):
+        found: list[str] = extension.filter_by_wildcard(texts, pattern)
+        return found
     return list(filter(compile_wildcard(pattern), texts))
 
 
@@ -91,13 +94,16 @@ def filter_by_suffix(texts: Iterable[str], suffix: str) -> list[str]:
 
 def match_indices(texts: Iterable[str], pattern: str) -> list[int]:
     """The zero-based indices of the texts that match the wildcard."""
+    if extension := native.load(native.EXTENSION):
+        found: list[int] = extension.match_indices(texts, pattern)
+        return found
     matches = compile_wildcard(pattern)
     return [index for index, text in enumerate(texts) if matches(text)]
 
 
 def count_matches(texts: Iterable[str], pattern: str) -> int:
     """How many texts match the wildcard."""
-    return sum(map(compile_wildcard(pattern), texts))
+    return len(filter_by_wildcard(texts, pattern))
 
 
 def _compiled(pattern: str) -> re.Pattern[str] | None:

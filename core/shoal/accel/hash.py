@@ -1,4 +1,4 @@
-"""Non-cryptographic hashes: XXH3 for checksums and partitions, and FNV-1a for callers that expect it.
+"""Non-cryptographic hashes: XXH3 for checksums and partitions, and XXH64 and FNV-1a for callers that expect them.
 
 XXH3 comes from the xxhash package if that can be imported, and otherwise from `accel.xxh3`. Both give the
 same values, so partitions and journal checksums are the same on every board.
@@ -6,10 +6,9 @@ same values, so partitions and journal checksums are the same on every board.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Literal
+from collections.abc import Callable, Iterable
 
-from shoal.accel import xxh3
+from shoal.accel import native, xxh, xxh3
 
 Data = bytes | bytearray | memoryview
 Xxh3 = Callable[[Data, int], int]
@@ -19,16 +18,8 @@ _FNV_PRIME = 1099511628211
 _U64 = (1 << 64) - 1
 
 
-def _native_xxh3() -> Xxh3 | None:
-    try:
-        import xxhash
-    except ImportError:
-        return None
-    return xxhash.xxh3_64_intdigest
-
-
-_native = _native_xxh3()
-_xxh3_64: Xxh3 = _native or xxh3.xxh3_64
+_native = native.load("xxhash")
+_xxh3_64: Xxh3 = xxh3.xxh3_64 if _native is None else _native.xxh3_64_intdigest
 
 
 def is_native() -> bool:
@@ -36,14 +27,24 @@ def is_native() -> bool:
     return _native is not None
 
 
-def implementation() -> Literal["native", "python"]:
+def implementation() -> native.Implementation:
     """The name of the XXH3 implementation in use."""
-    return "native" if is_native() else "python"
+    return native.name(is_native())
 
 
 def xxh3_64(data: Data, seed: int = 0) -> int:
     """XXH3 of `data`, as an unsigned 64-bit number."""
     return _xxh3_64(data, seed)
+
+
+xxhash3 = xxh3_64
+
+
+def xxhash64(data: Data, seed: int = 0) -> int:
+    """XXH64 of `data`, as an unsigned 64-bit number."""
+    if _native is None:
+        return xxh.xxh64(bytes(data), seed & _U64)
+    return int(_native.xxh64_intdigest(data, seed & _U64))
 
 
 def fnv1a(data: Data) -> int:
@@ -59,6 +60,16 @@ def partition_hash(data: Data, partitions: int) -> int:
     if partitions < 1:
         raise ValueError(f"partitions must be at least 1, not {partitions}")
     return xxh3_64(data) % partitions
+
+
+def partition_hash_batch(items: Iterable[Data], partitions: int) -> list[int]:
+    """The partition of each item, in the order of the items."""
+    return [partition_hash(item, partitions) for item in items]
+
+
+def fast_phash(data: Data, size: int) -> int:
+    """A hash of `data` from 0 to `size` - 1. It equals `partition_hash`."""
+    return partition_hash(data, size)
 
 
 def stream_partition(store: str, stream_id: str, partitions: int) -> int:

@@ -1,0 +1,79 @@
+"""Verifies Ed25519 signatures, and offers SHA-256, URL-safe Base64 and a constant-time comparison.
+
+Only verification has two implementations; the rest comes from the standard library. There is no function that signs,
+because arithmetic in Python would leak the private key through its timing. Sign with the cryptography package.
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+
+from shoal.accel import ed25519, native
+
+_LIBRARY = "cryptography.hazmat.primitives.asymmetric.ed25519"
+
+
+def is_native() -> bool:
+    """Return whether the cryptography package verifies signatures."""
+    return native.load(_LIBRARY) is not None
+
+
+def implementation() -> native.Implementation:
+    """The name of the implementation in use."""
+    return native.name(is_native())
+
+
+def verify_ed25519(message: bytes, signature: bytes, public_key: bytes) -> bool:
+    """Return whether `signature` of `message` is valid for the raw `public_key`. Wrong lengths give False.
+
+    A key of small order is refused, because anybody can make signatures for it.
+    """
+    message, signature, public_key = (bytes(memoryview(part)) for part in (message, signature, public_key))
+    if len(signature) != 64 or len(public_key) != 32 or ed25519.is_weak(public_key):
+        return False
+    library = native.load(_LIBRARY)
+    if library is None:
+        return ed25519.verify(message, signature, public_key)
+    from cryptography.exceptions import InvalidSignature
+
+    try:
+        library.Ed25519PublicKey.from_public_bytes(public_key).verify(signature, message)
+    except InvalidSignature:
+        return False
+    return True
+
+
+def hash_sha256(data: bytes) -> bytes:
+    """The SHA-256 digest of `data`."""
+    return hashlib.sha256(data).digest()
+
+
+def hash_sha256_base64(data: bytes) -> str:
+    """The SHA-256 digest of `data`, in URL-safe Base64 without padding."""
+    return base64_encode_urlsafe(hash_sha256(data))
+
+
+def base64_encode_urlsafe(data: bytes) -> str:
+    """Encode `data` in URL-safe Base64 without padding."""
+    return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
+
+
+def base64_decode_urlsafe(text: str | bytes) -> bytes:
+    """Decode URL-safe Base64, with or without padding. Raises ValueError for any other text."""
+    given = text.encode(errors="replace") if isinstance(text, str) else bytes(text)
+    try:
+        data = base64.urlsafe_b64decode(given + b"=" * (-len(given) % 4))
+    except ValueError:
+        data = b""
+    # The decoder skips unknown characters, so only encoding the result again shows that the text was valid.
+    padded = base64.urlsafe_b64encode(data)
+    if given not in (padded, padded.rstrip(b"=")):
+        raise ValueError("the text is not valid URL-safe Base64")
+    return data
+
+
+def secure_compare(left: bytes, right: bytes) -> bool:
+    """Return whether both are equal, in a time that does not depend on where they differ."""
+    return hmac.compare_digest(left, right)

@@ -1,0 +1,193 @@
+"""LZ4 frames in pure Python. They follow github.com/lz4/lz4, doc/lz4_Frame_format.md and doc/lz4_Block_format.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from shoal.accel.xxh import Xxh32
+
+_MAGIC = 0x184D2204
+_SKIPPABLE_MAGIC = 0x184D2A50  # the lowest four bits may have any value
+_WINDOW_BYTES = 1 << 16
+_UNCOMPRESSED = 1 << 31
+_VERSION, _INDEPENDENT, _BLOCK_CHECKSUM, _CONTENT_SIZE, _CONTENT_CHECKSUM, _DICTIONARY = 64, 32, 16, 8, 4, 1
+
+
+class CutOff(Exception):
+    """The input ends within a frame."""
+
+
+class Damaged(Exception):
+    """The input is not a valid frame."""
+
+
+class Compressor:
+    """Writes one frame of independent 64 KiB blocks, with a checksum of the content."""
+
+    def __init__(self) -> None:
+        descriptor = bytes([_VERSION | _INDEPENDENT | _CONTENT_CHECKSUM, 4 << 4])
+        self._header = _u32(_MAGIC) + descriptor + bytes([_header_checksum(descriptor)])
+        self._pending = bytearray()
+        self._checksum = Xxh32()
+
+    def compress(self, data: bytes) -> bytes:
+        """Add `data`, and return the blocks that are complete."""
+        self._pending += data
+        return self._blocks(_WINDOW_BYTES)
+
+    def flush(self) -> bytes:
+        """Return the rest of the frame."""
+        return self._blocks(1) + _u32(0) + _u32(self._checksum.value())
+
+    def _blocks(self, least_bytes: int) -> bytes:
+        parts, self._header = [self._header], b""
+        while len(self._pending) >= least_bytes:
+            raw = bytes(self._pending[:_WINDOW_BYTES])
+            del self._pending[:_WINDOW_BYTES]
+            self._checksum.update(raw)
+            block = _compress_block(raw)
+            parts += (
+                (_u32(len(block)), block) if len(block) < len(raw) else (_u32(len(raw) | _UNCOMPRESSED), raw)
+            )
+        return b"".join(parts)
+
+
+def decompress(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield the blocks of all frames. Raises CutOff or Damaged."""
+    source = _Source(chunks)
+    while True:
+        magic = source.number(4)
+        if magic == _MAGIC:
+            yield from _frame(source)
+        elif magic & ~15 == _SKIPPABLE_MAGIC:
+            for left in range(source.number(4), 0, -_WINDOW_BYTES):
+                source.read(min(left, _WINDOW_BYTES))
+        else:
+            raise Damaged("a frame does not begin with the magic number")
+        if not source.has(1):
+            return
+
+
+class _Source:
+    """Reads exact numbers of bytes from chunks of any size."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks, self._buffer = chunks, bytearray()
+
+    def has(self, size: int) -> bool:
+        while len(self._buffer) < size and (chunk := next(self._chunks, None)) is not None:
+            self._buffer += chunk
+        return len(self._buffer) >= size
+
+    def read(self, size: int) -> bytes:
+        if not self.has(size):
+            raise CutOff
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return data
+
+    def number(self, size: int) -> int:
+        return int.from_bytes(self.read(size), "little")
+
+
+def _frame(source: _Source) -> Iterator[bytes]:
+    flags, sizes = descriptor = source.read(2)
+    if flags & 0b11000010 != _VERSION or sizes & 0b11001111 != 4 << 4:
+        raise Damaged("a frame has an invalid header")
+    content_size = source.read(8 if flags & _CONTENT_SIZE else 0)
+    descriptor += content_size + source.read(4 if flags & _DICTIONARY else 0)
+    if source.number(1) != _header_checksum(descriptor):
+        raise Damaged("the checksum of a header is wrong")
+    block_bytes = 1 << 8 + 2 * (sizes >> 4)
+    checksum, window, total = Xxh32(), b"", 0
+    while header := source.number(4):
+        if header & ~_UNCOMPRESSED > block_bytes:
+            raise Damaged("a block is larger than its frame allows")
+        block = source.read(header & ~_UNCOMPRESSED)
+        if flags & _BLOCK_CHECKSUM and source.number(4) != Xxh32(block).value():
+            raise Damaged("the checksum of a block is wrong")
+        if not header & _UNCOMPRESSED:
+            block = _decompress_block(block, window, block_bytes)
+        if not flags & _INDEPENDENT:
+            window = (window + block)[-_WINDOW_BYTES:]
+        if flags & _CONTENT_CHECKSUM:
+            checksum.update(block)
+        total += len(block)
+        yield block
+    if int.from_bytes(content_size, "little") not in (0, total):
+        raise Damaged("a frame does not have the size that its header states")
+    if flags & _CONTENT_CHECKSUM and source.number(4) != checksum.value():
+        raise Damaged("the checksum of the content is wrong")
+
+
+def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
+    out, at, limit = bytearray(window), 0, len(window) + max_bytes
+    try:
+        while True:
+            token = block[at]
+            literals, at = _read_length(block, at + 1) if token >= 0xF0 else (token >> 4, at + 1)
+            out += block[at : at + literals]
+            at += literals
+            if at == len(block) and len(out) <= limit:
+                return bytes(out[len(window) :])
+            offset = block[at] | block[at + 1] << 8
+            length, at = _read_length(block, at + 2) if token & 15 == 15 else (token & 15, at + 2)
+            length += 4
+            start = len(out) - offset
+            if offset == 0 or start < 0 or len(out) + length > limit:
+                raise Damaged("a match lies outside its block")
+            # A match that is longer than its offset repeats its own output.
+            out += (
+                out[start : start + length]
+                if length <= offset
+                else (out[start:] * (length // offset + 1))[:length]
+            )
+    except IndexError:
+        raise Damaged("a block ends within a sequence") from None
+
+
+def _compress_block(raw: bytes) -> bytes:
+    out = bytearray()
+    seen: dict[bytes, int] = {}
+    # The format requires that the last match begins 12 bytes before the end, and ends 5 bytes before it.
+    anchor, at, last_start, last_end = 0, 0, len(raw) - 12, len(raw) - 5
+    while at <= last_start:
+        key = raw[at : at + 4]
+        earlier = seen.get(key)
+        seen[key] = at
+        if earlier is None:
+            at += 1 + (at - anchor >> 6)  # move faster through data that does not compress
+            continue
+        offset, end = at - earlier, at + 4
+        while end + 16 <= last_end and raw[end : end + 16] == raw[end - offset : end - offset + 16]:
+            end += 16
+        while end < last_end and raw[end] == raw[end - offset]:
+            end += 1
+        literals, length = at - anchor, end - at - 4
+        out.append(min(literals, 15) << 4 | min(length, 15))
+        out += _long_length(literals) + raw[anchor:at] + offset.to_bytes(2, "little") + _long_length(length)
+        anchor = at = end
+    literals = len(raw) - anchor
+    out.append(min(literals, 15) << 4)
+    return bytes(out + _long_length(literals) + raw[anchor:])
+
+
+def _long_length(length: int) -> bytes:
+    """The bytes that continue a length whose four bits in the token are not enough."""
+    return b"" if length < 15 else b"\xff" * ((length - 15) // 255) + bytes([(length - 15) % 255])
+
+
+def _read_length(block: bytes, start: int) -> tuple[int, int]:
+    """The length that continues at `start`, and the position after it."""
+    at = start
+    while block[at] == 255:
+        at += 1
+    return 15 + 255 * (at - start) + block[at], at + 1
+
+
+def _header_checksum(descriptor: bytes) -> int:
+    return Xxh32(descriptor).value() >> 8 & 255
+
+
+def _u32(value: int) -> bytes:
+    return value.to_bytes(4, "little")

@@ -1,0 +1,62 @@
+"""Finds the native libraries, and imports each when it is first used."""
+
+from __future__ import annotations
+
+import importlib
+import importlib.util
+import os
+import sys
+from types import ModuleType
+from typing import Final, Literal
+
+Implementation = Literal["native", "python"]
+
+PURE_VARIABLE: Final = "SHOAL_PURE"
+EXTENSION: Final = "shoal_native"
+ZSTD: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
+# The library that makes each module of `shoal.accel` native.
+LIBRARIES: Final = {
+    "crypto": "cryptography",
+    "archive": "lz4",
+    "hash": "xxhash",
+    "aggregate": EXTENSION,
+    "filter": EXTENSION,
+    "graph": EXTENSION,
+}
+
+_PURE: Final = os.environ.get(PURE_VARIABLE, "").lower() not in {"", "0", "false", "no", "off"}
+_imported: dict[str, ModuleType | None] = {}
+
+
+def load(module: str) -> ModuleType | None:
+    """Return the native `module`, or None if it cannot be imported or SHOAL_PURE is set."""
+    return None if _PURE else optional(module)
+
+
+def optional(module: str) -> ModuleType | None:
+    """Return `module`, or None if it cannot be imported. SHOAL_PURE has no effect on this."""
+    if module not in _imported:
+        try:
+            _imported[module] = importlib.import_module(module)
+        except ImportError:
+            _imported[module] = None
+    return _imported[module]
+
+
+def name(native: bool) -> Implementation:  # noqa: FBT001 - the only argument
+    """The name of the native or the pure implementation."""
+    return "native" if native else "python"
+
+
+def implementations() -> dict[str, Implementation]:
+    """The implementation of each module. It reads the disk, but imports no heavy library.
+
+    A heavy library counts as native if it is installed, unless importing it has already failed.
+    """
+    load(EXTENSION)  # it is small, and a build for another Python fails only when it is imported
+    return {module: name(_usable(library)) for module, library in LIBRARIES.items()}
+
+
+def _usable(library: str) -> bool:
+    failed = any(found is None and module.split(".")[0] == library for module, found in [*_imported.items()])
+    return not _PURE and not failed and importlib.util.find_spec(library) is not None
