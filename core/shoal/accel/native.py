@@ -13,6 +13,7 @@ Implementation = Literal["native", "python"]
 
 PURE_VARIABLE: Final = "SHOAL_PURE"
 EXTENSION: Final = "shoal_native"
+INTERFACE: Final = 1  # the same number is in core/native/module.c
 ZSTD: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 # The library that makes each module of `shoal.accel` native.
 LIBRARIES: Final = {
@@ -37,9 +38,12 @@ def optional(module: str) -> ModuleType | None:
     """Return `module`, or None if it cannot be imported. SHOAL_PURE has no effect on this."""
     if module not in _imported:
         try:
-            _imported[module] = importlib.import_module(module)
+            found = importlib.import_module(module)
         except ImportError:
-            _imported[module] = None
+            found = None
+        # An extension that was built for another release of shoal could give different results.
+        stale = module == EXTENSION and getattr(found, "INTERFACE", None) != INTERFACE
+        _imported[module] = None if stale else found
     return _imported[module]
 
 
