@@ -50,7 +50,7 @@ LOWEST_TESTS := \
 ##@ Use
 
 .PHONY: run
-run: $(RUN)  ## Start a node, or a cluster of NODES=3, and an agent that appends this machine's readings. ARGS goes to `shoal up`.
+run: native  ## Start a node, or a cluster of NODES=3, and an agent that appends this machine's readings. ARGS goes to `shoal up`.
 	@exec $(BIN)/shoal up --from-make --agent --nodes $(NODES) --data-dir ./shoal-data$(patsubst %,-%,$(filter-out 1,$(NODES))) $(ARGS)
 
 .PHONY: image
@@ -62,13 +62,13 @@ qemu: image  ## Boot that image in an emulator, or a cluster of NODES=3. ARGS go
 	@exec $(BIN)/shoal qemu run --board $(BOARD) --nodes $(NODES) $(ARGS)
 
 .PHONY: bench
-bench: $(BENCH)  ## Measure, and compare with fdatasync, raw SQLite and others. ARGS=--json for JSON.
+bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and others. ARGS=--json for JSON.
 	@exec $(BIN)/shoal bench $(ARGS)
 
 ##@ Check
 
 .PHONY: test
-test: $(DEV)  ## Every test but the long sets of `make soak`. ARGS goes to pytest.
+test: $(DEV) native  ## Every test but the long sets of `make soak`. ARGS goes to pytest.
 	$(BIN)/pytest $(PARALLEL) -m 'not soak' $(ARGS)
 
 .PHONY: page-test
@@ -77,7 +77,7 @@ page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium
 	$(BIN)/pytest tests/page $(ARGS)
 
 .PHONY: bench-test
-bench-test: $(DEV) $(BENCH)  ## Run every scenario of the benchmark once at a tiny size; needs etcd.
+bench-test: $(DEV) $(BENCH) native  ## Run every scenario of the benchmark once at a tiny size; needs etcd.
 	$(BIN)/pytest tests/bench $(ARGS)
 
 .PHONY: firmware-test
@@ -89,11 +89,11 @@ buildroot-check:  ## Check buildroot/ with the tools of the Buildroot in BUILDRO
 	buildroot/check.sh "$(BUILDROOT)"
 
 .PHONY: soak
-soak: $(DEV)  ## The long sets of tests with new seeds, for MINUTES=10. ONLY=nodes SEED=7 runs one round again.
+soak: $(DEV) native  ## The long sets of tests with new seeds, for MINUTES=10. ONLY=nodes SEED=7 runs one round again.
 	$(BIN)/python -m tools.soak --minutes $(MINUTES) $(if $(ONLY),--only $(ONLY)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: repository unit property contract integration e2e released fuzz evidence
-repository unit property contract integration e2e released fuzz evidence: $(DEV)  ## The tests of one folder.
+repository unit property contract integration e2e released fuzz evidence: $(DEV) native  ## The tests of one folder.
 	$(BIN)/pytest tests/$@ $(ARGS)
 
 .PHONY: docs
@@ -134,7 +134,7 @@ lowest: $(LOWEST)/.stamp  ## Quick tests of all code that uses dependencies, wit
 	$(LOWEST)/bin/pytest $(PARALLEL) -m 'not soak' $(LOWEST_TESTS) $(ARGS)
 
 .PHONY: cover
-cover: $(DEV)  ## Every test under branch coverage, processes they start included.
+cover: $(DEV) native  ## Every test under branch coverage, processes they start included.
 	$(BIN)/coverage erase
 	$(BIN)/coverage run $(BIN)/pytest $(PARALLEL) $(ARGS)
 	$(BIN)/coverage combine --quiet
@@ -162,6 +162,10 @@ format: $(DEV)  ## Apply the corrections that Ruff can make by itself.
 
 .PHONY: venv
 venv: $(DEV)  ## The environment with all that `make test lint types` need.
+
+.PHONY: native
+native: $(RUN)  ## Build the optional C extension if there is a compiler. `make run` and `make test` do this too.
+	@$(BIN)/python -m tools.build_native
 
 .PHONY: wheel
 wheel: $(DEV)  ## Build the wheel, and import it from an environment of its own.
