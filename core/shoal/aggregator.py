@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
+from shoal.accel.aggregate import finalize
 from shoal.base.tagged import Overwrite, Sum
-from shoal.model.reads.aggregates import aggregate, finalize, foldl, foldr
+from shoal.model.reads.aggregates import aggregate, foldl, foldr
 
 __all__ = ["Overwrite", "Sum", "aggregate", "finalize", "foldl", "foldr"]

@@ -1,17 +1,20 @@
-"""Computes sums, counts and statistics directly from the data of many events.
+"""Folds the data of many events into a state, and computes sums, counts and statistics from it.
 
 An item is an event or a mapping (see `shoal.base.tagged.fields_of`). Integers of any size stay exact, because they are
-never converted to floats.
+never converted to floats. Folding uses the C extension if that is installed.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
+from functools import partial
 from typing import Any, Literal, NamedTuple
 
+from shoal.accel import native
 from shoal.base.decimals import add_exactly
-from shoal.base.tagged import Sum, add, fields_of, is_number, read_tag
+from shoal.base.tagged import Overwrite, Sum, add, fields_of, is_number, read_tag
+from shoal.types import Event
 
 
 class AggregationStats(NamedTuple):
@@ -23,13 +26,50 @@ class AggregationStats(NamedTuple):
 
 
 def is_native() -> bool:
-    """Return False: there is no native implementation, because no dependency aggregates faster than Python."""
-    return False
+    """Whether the C extension does the folding."""
+    return native.load(native.EXTENSION) is not None
 
 
 def implementation() -> Literal["native", "python"]:
     """The name of the implementation in use."""
-    return "native" if is_native() else "python"
+    return native.name(is_native())
+
+
+def aggregate_events(
+    events: Iterable[Any],
+    initial: Mapping[str, Any] | None = None,
+    finalize: bool = True,  # noqa: FBT001, FBT002 - erl-esdb passes it by position
+    *,
+    exact: bool = False,
+) -> dict[str, Any]:
+    """Fold `events` in order into a copy of `initial`, by the rules of `shoal.aggregator.foldl`.
+
+    If `finalize` is true, unwrap the `Sum` and `Overwrite` values of the result.
+    """
+    state = _fold(events, initial, exact=exact, wrapped=True)
+    return _finalize(state) if finalize else state
+
+
+def fold_payloads(
+    payloads: Iterable[Any], state: Mapping[str, Any], *, exact: bool = False
+) -> dict[str, Any]:
+    """Fold decoded payloads into a copy of `state`, and keep the tags. A payload that is not a mapping is skipped."""
+    return _fold(payloads, state, exact=exact, wrapped=False)
+
+
+def merge_tagged_batch(
+    pairs: Iterable[tuple[str, Any]], state: Mapping[str, Any], *, exact: bool = False
+) -> dict[str, Any]:
+    """Fold pairs of a field name and a value into a copy of `state`, and keep the tags."""
+    return fold_payloads(({name: value} for name, value in pairs), state, exact=exact)
+
+
+def finalize(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the state with its top-level `Sum` and `Overwrite` values unwrapped. Nested values are unchanged."""
+    return {name: _untagged(value) for name, value in state.items()}
+
+
+_finalize = finalize  # an alias, because a parameter of `aggregate_events` shadows the function
 
 
 def sum_field(events: Iterable[Any], field: str, *, exact: bool = False) -> int | float | Decimal:
@@ -56,11 +96,57 @@ def count_where(events: Iterable[Any], field: str, value: Any) -> int:
 
 def aggregation_stats(events: Iterable[Any]) -> AggregationStats:
     """Count the items and their fields."""
-    items = list(events)
-    with_data = list(_fields(items))
-    names = {name for fields in with_data for name in fields}
-    return AggregationStats(len(items), len(with_data), len(names))
+    total = with_data = 0
+    names: set[str] = set()
+    for item in events:
+        total += 1
+        if (fields := fields_of(item)) is not None:
+            with_data += 1
+            names.update(fields)
+    return AggregationStats(total, with_data, len(names))
 
 
 def _fields(events: Iterable[Any], *, exact: bool = False) -> Iterator[Mapping[str, Any]]:
     return (fields for item in events if (fields := fields_of(item, exact=exact)) is not None)
+
+
+def _fold(
+    items: Iterable[Any], initial: Mapping[str, Any] | None, *, exact: bool, wrapped: bool
+) -> dict[str, Any]:
+    """Fold `items`, which are payloads unless they are `wrapped` in events or mappings."""
+    state = {} if initial is None else dict(initial)
+    fields: Callable[[Any], Mapping[str, Any] | None] = _if_mapping
+    if wrapped:
+        fields = partial(fields_of, exact=True) if exact else fields_of
+    if (extension := native.load(native.EXTENSION)) is not None:
+        extension.fold(items, state, exact, wrapped, fields, _added, Sum, Overwrite, Event)
+        return state
+    for item in items:
+        for name, value in (fields(item) or {}).items():
+            tag = read_tag(value) if type(value) is dict else value
+            state[name] = (
+                Sum(_added(state.get(name), tag.value, name, exact)) if isinstance(tag, Sum) else tag
+            )
+    return state
+
+
+def _if_mapping(payload: Any) -> Mapping[str, Any] | None:
+    return payload if type(payload) is dict or isinstance(payload, Mapping) else None
+
+
+def _added(current: Any, number: Any, name: str, exact: bool) -> Any:  # noqa: FBT001 - the extension calls it
+    """Add `number` to a field's current value. If either is not a number, the result is `number`."""
+    if type(current) is Sum and type(current.value) is int and type(number) is int:
+        # A fast path: the general code below gives the same result but takes three times as long.
+        return current.value + number
+    current = read_tag(current)
+    if isinstance(current, Sum):
+        current = current.value
+    if not (is_number(number) and is_number(current)):
+        return number
+    return add_exactly(current, number, name) if exact else add(current, number)
+
+
+def _untagged(value: Any) -> Any:
+    value = read_tag(value)
+    return value.value if isinstance(value, (Sum, Overwrite)) else value

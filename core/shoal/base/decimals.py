@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from decimal import MAX_EMAX, MIN_EMIN, Context, Decimal, Inexact, InvalidOperation
 from math import isfinite
 from typing import Any, Final
@@ -16,8 +15,13 @@ SUM_DIGITS: Final = 700
 """The digit limit of an exact sum. Any two floats fit, but 1 + 1e-999999999, with a billion digits, does not."""
 
 _SUMS: Final = Context(SUM_DIGITS, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[Inexact, InvalidOperation])
-_perhaps_rounded = re.compile(rb"[0-9][0-9.]{15}|[eE]-").search
-"""Searches JSON for a number that a double might round: one with over 15 digits or a negative exponent."""
+_NUMBER_SHAPES: Final = bytes.maketrans(b"123456789.E", b"0000000000e")
+
+
+def _perhaps_rounded(raw: bytes) -> bool:
+    """Whether JSON may have a number that a double rounds: one with over 15 digits or a negative exponent."""
+    shapes = bytes(raw).translate(_NUMBER_SHAPES)  # many times faster than a regular expression
+    return b"0000000000000000" in shapes or b"0e-" in shapes
 
 
 def exact_value(raw: bytes, content_type: str | None) -> Any:
@@ -29,10 +33,13 @@ def exact_value(raw: bytes, content_type: str | None) -> Any:
 
 def read_number(text: str) -> float | Decimal:
     """Parse a JSON number as a float if that loses no digits, and otherwise as a Decimal."""
+    number = float(text)
+    if (len(text) <= 15 and "e" not in text and "E" not in text) or repr(number) == text:
+        return number
     try:
         return as_double(Decimal(text))
     except InvalidOperation:  # the exponent has more digits than a Decimal holds
-        return float(text)
+        return number
 
 
 def as_double(written: Decimal) -> float | Decimal:

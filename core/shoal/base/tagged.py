@@ -70,7 +70,8 @@ def add(left: float | Decimal, right: float | Decimal) -> int | float:
 
     If the sum is too large for a float, return it as an int, because JSON cannot represent infinity.
     """
-    left, right = (float(number) if isinstance(number, Decimal) else number for number in (left, right))
+    left = float(left) if isinstance(left, Decimal) else left
+    right = float(right) if isinstance(right, Decimal) else right
     try:
         finite = isfinite(left + right)
     except OverflowError:  # the int is too large for a float

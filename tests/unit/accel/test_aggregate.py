@@ -6,8 +6,14 @@ from typing import Any
 
 import pytest
 
-from shoal.accel import aggregate as accel_aggregate
-from shoal.accel.aggregate import AggregationStats, aggregation_stats, count_where, sum_field
+from shoal.accel.aggregate import (
+    AggregationStats,
+    aggregate_events,
+    aggregation_stats,
+    count_where,
+    merge_tagged_batch,
+    sum_field,
+)
 from shoal.base.tagged import Overwrite, Sum
 from shoal.types import NewEvent
 
@@ -49,5 +55,14 @@ def test_statistics_count_items_those_with_fields_and_field_names() -> None:
     assert aggregation_stats(iter(events)) == AggregationStats(6, 4, 3)
 
 
-def test_the_implementation_is_reported_as_python() -> None:
-    assert (accel_aggregate.is_native(), accel_aggregate.implementation()) == (False, "python")
+def test_events_are_folded_into_a_copy_of_the_initial_state() -> None:
+    initial = {"n": 10, "kept": True}
+    events = [{"data": {"n": {"$sum": 1}}}, NewEvent("t", {"n": Sum(0.5), "s": {"$overwrite": 1}}), "text"]
+    assert aggregate_events(events, initial) == {"n": 11.5, "kept": True, "s": 1}
+    assert aggregate_events(events, initial, False) == {"n": Sum(11.5), "kept": True, "s": Overwrite(1)}
+    assert initial == {"n": 10, "kept": True}
+
+
+def test_pairs_are_merged_in_order_and_a_field_may_be_named_data() -> None:
+    pairs = [("n", Sum(1)), ("data", {"a": 1}), ("n", {"$sum": 2})]
+    assert merge_tagged_batch(pairs, {"n": 4}) == {"n": Sum(7), "data": {"a": 1}}

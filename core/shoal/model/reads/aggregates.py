@@ -6,23 +6,12 @@ replaces that value. Folding keeps the tags, so that it can be continued later; 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from shoal.base.decimals import add_exactly, exact_value
-from shoal.base.tagged import Overwrite, Sum, add, fields_of, is_number, read_tag
-from shoal.types import Event, Snapshot
-
-Decode = Callable[[bytes, str | None], Any]
-"""Decodes a payload of the given content type."""
-
-
-def fields(events: Iterable[Event], decode: Decode) -> Iterator[Mapping[str, Any]]:
-    """Yield `{"data": ...}` for each event, as input for `foldl`. Events whose data is not a mapping are skipped."""
-    for event in events:
-        data = decode(event.data_raw, event.content_type)
-        if isinstance(data, Mapping):
-            yield {"data": data}
+from shoal.accel.aggregate import aggregate_events
+from shoal.base.decimals import exact_value
+from shoal.types import Snapshot
 
 
 def foldl(
@@ -37,13 +26,7 @@ def foldl(
     With `exact`, numbers are added in decimal, so that 0.1 and 0.2 give 0.3. A number that a float would round is
     returned as a Decimal, and a sum of more than 700 digits raises InvalidRequest.
     """
-    state = {} if initial is None else dict(initial)
-    for item in events:
-        for name, value in (fields_of(item, exact=exact) or {}).items():
-            if type(value) is dict:
-                value = read_tag(value)  # noqa: PLW2901 - the same value, as the tag it stands for
-            state[name] = _added(state, name, value, exact=exact) if isinstance(value, Sum) else value
-    return state
+    return aggregate_events(events, initial, finalize=False, exact=exact)
 
 
 def foldr(
@@ -51,11 +34,6 @@ def foldr(
 ) -> dict[str, Any]:
     """Fold like `foldl`, but from the last event to the first. A plain field thus ends up with its oldest value."""
     return foldl(reversed(events), initial, exact=exact)
-
-
-def finalize(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the state with its top-level `Sum` and `Overwrite` values unwrapped. Nested values are unchanged."""
-    return {name: _untagged(value) for name, value in state.items()}
 
 
 def aggregate(
@@ -81,28 +59,5 @@ def aggregate(
     start: Any = initial_state if snapshot is None else snapshot
     if isinstance(start, Snapshot):
         start = exact_value(start.data_raw, start.content_type) if exact else start.data
-    state = foldl(events, start if snapshot is None or isinstance(start, Mapping) else None, exact=exact)
-    return _finalize(state) if finalize else state
-
-
-_finalize = finalize  # an alias, because the parameter `finalize` of `aggregate` shadows the function
-
-
-def _added(state: Mapping[str, Any], name: str, new: Sum, *, exact: bool) -> Sum:
-    current = state.get(name)
-    if type(current) is Sum and type(current.value) is int and type(new.value) is int:
-        # A fast path: the general code below gives the same result but takes three times as long.
-        return Sum(current.value + new.value)
-    if not is_number(new.value):
-        return new
-    current = read_tag(current)
-    if isinstance(current, Sum):
-        current = current.value
-    if not is_number(current):
-        return new
-    return Sum(add_exactly(current, new.value, name) if exact else add(current, new.value))
-
-
-def _untagged(value: Any) -> Any:
-    value = read_tag(value)
-    return value.value if isinstance(value, (Sum, Overwrite)) else value
+    initial = start if snapshot is None or isinstance(start, Mapping) else None
+    return aggregate_events(events, initial, finalize, exact=exact)

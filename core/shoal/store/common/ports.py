@@ -243,6 +243,15 @@ class Queries(Protocol):
     def stream_rows(self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds) -> list[Row]:
         """Return a stream's events with versions `low` to `high`, in the direction and size limits of `bounds`."""
 
+    def joined_payloads(
+        self, connection: Any, stream_id: str, low: int, high: int, span: Span | None
+    ) -> bytes | None:
+        """Return the payloads of a stream's versions `low` to `high` as a JSON array.
+
+        A binary payload, or one whose time lies outside `span`, appears as null. The result is None if a version is
+        missing, or if a payload is large or CBOR.
+        """
+
     def stream_rows_within(
         self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds, span: Span
     ) -> tuple[list[Row], int | None]:

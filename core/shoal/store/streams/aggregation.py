@@ -1,15 +1,15 @@
-"""Folds a stream into one state, a page at a time, using only calls that every kind of store offers."""
+"""Folds a stream into one state, a page at a time."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
+from shoal.accel.aggregate import finalize, fold_payloads
 from shoal.base.decimals import exact_value
 from shoal.errors import BeginningRemoved, InvalidRequest, NotFound
-from shoal.model.reads import aggregates
-from shoal.model.time.timestamps import LATEST_US, Exact, parse_timestamp
+from shoal.model.time.timestamps import LATEST_US, Exact, Span, parse_timestamp
 from shoal.store.api import Snapshots, Streams
 from shoal.store.common.checks import check_range, plain_version
 from shoal.types import (
@@ -29,6 +29,14 @@ FindSnapshot = Callable[[str, int], Awaitable[Snapshot | None]]
 """A function that returns a stream's latest usable snapshot at or before a given version, or None."""
 
 
+class ReadPayloads(Protocol):
+    """`shoal.store.streams.stream_reads.read_payloads` for one store."""
+
+    async def __call__(
+        self, stream_id: str, start: int | None, last: int, when: Span | None, *, backward: bool
+    ) -> tuple[bytes, int | None] | None: ...
+
+
 class AggregateRequest(NamedTuple):
     """The arguments of shoal.store.api.Store.aggregate."""
 
@@ -43,7 +51,8 @@ class AggregateRequest(NamedTuple):
 class Aggregation:
     """Computes one aggregate, a page of events at a time. Raises InvalidRequest.
 
-    Each page is processed inside `async with turn()`, which lets the caller limit concurrent aggregations.
+    Each page is processed inside `async with turn()`, which lets the caller limit concurrent aggregations. Without
+    `read_payloads`, which is faster, it uses only calls that every kind of store offers.
     """
 
     def __init__(
@@ -52,6 +61,7 @@ class Aggregation:
         request: AggregateRequest,
         consistency: Consistency | None = "local",
         turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+        read_payloads: ReadPayloads | None = None,
     ) -> None:
         if request.fold not in ("left", "right"):
             raise InvalidRequest("`fold` must be left or right", pointer="fold")
@@ -61,6 +71,7 @@ class Aggregation:
         self._streams = streams
         self._request = request
         self._turn = turn
+        self._read_payloads = read_payloads
         self._consistency = consistency
         self._until_us = None if request.until is None else parse_timestamp(request.until, "until")
         self._decode = exact_value if request.exact else decode_payload
@@ -75,7 +86,7 @@ class Aggregation:
         else:
             snapshot = await find_snapshot(request.stream_id, snapshot_limit) if snapshot_limit >= 0 else None
             state = await self._fold_left(snapshot, last)
-        return AggregateResult(last, aggregates.finalize(state) if request.finalize else state)
+        return AggregateResult(last, finalize(state) if request.finalize else state)
 
     async def snapshot_among(self, snapshots: Snapshots, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before version `last`, using only the public store interface.
@@ -148,7 +159,20 @@ class Aggregation:
         self, state: dict[str, Any], at: int | None, last: int, direction: Direction
     ) -> tuple[dict[str, Any], int | None]:
         """Fold the page that begins at version `at` into `state`. Returns the new state and the next version."""
+        payloads, next_version = await self._payloads(at, last, direction)
+        return fold_payloads(payloads, state, exact=self._request.exact), next_version
+
+    async def _payloads(
+        self, at: int | None, last: int, direction: Direction
+    ) -> tuple[Iterable[Any], int | None]:
+        """Return the decoded payloads of the page that begins at version `at`, and the next version."""
         stream_id, until_us = self._request.stream_id, self._until_us
+        if self._read_payloads is not None:
+            when = None if until_us is None else Span(until_us=until_us)
+            found = await self._read_payloads(stream_id, at, last, when, backward=direction == "backward")
+            if found is not None:
+                payloads = self._decode(found[0], None)
+                return reversed(payloads) if direction == "backward" else payloads, found[1]
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )
@@ -162,5 +186,4 @@ class Aggregation:
         wanted = (
             e for e in page.events if e.version <= last and (until_us is None or e.clock_us <= until_us)
         )
-        fields = aggregates.fields(wanted, self._decode)
-        return aggregates.foldl(fields, state, exact=self._request.exact), page.next
+        return (self._decode(e.data_raw, e.content_type) for e in wanted), page.next

@@ -25,6 +25,8 @@ from shoal.types import (
     StreamPage,
 )
 
+PAYLOADS_PAGE = 2_000
+"""The number of payloads that an aggregate reads at once. Folding them holds the event loop for a few milliseconds."""
 TAIL_PAGE = 500
 TAIL_BYTES = 256 * 1024
 """The size limit for one page of `Streams.tail`. It is small because a node may serve hundreds of such calls."""
@@ -99,6 +101,31 @@ async def read_page_within(
     return StreamPage(
         stream_id, head.version, [Event.of_row(row) for row in rows], next_version, head.begins_at
     )
+
+
+async def read_payloads(
+    context: StoreContext, stream_id: str, start: int | None, last: int, when: Span | None, *, backward: bool
+) -> tuple[bytes, int | None] | None:
+    """Return the payloads of a page that ends at version `last` at the latest, and the next version to read.
+
+    The payloads are a JSON array, oldest first (see `Queries.joined_payloads`). The result is None if the page must be
+    read with `read_page`, for example because its events are still in memory or were removed.
+    """
+    head = await live_head(context, stream_id)
+    low, high = _version_range(head, start, backward=backward)
+    edge = _last_stored(context.memory, stream_id, head)
+    if backward:
+        is_plain = head.begins_at is None and high <= edge
+        low = max(low, high - PAYLOADS_PAGE + 1)
+        next_version = low - 1 if low > head.visible_from else None
+    else:
+        is_plain = head.begins_at is None if start is None else start == low
+        high = min(high, last, edge, low + PAYLOADS_PAGE - 1)
+        next_version = high + 1
+    if not is_plain or low > high:
+        return None
+    joined = await context.reader.run(context.queries.joined_payloads, stream_id, low, high, when)
+    return None if joined is None else (joined, next_version)
 
 
 async def live_head(context: StoreContext, stream_id: str) -> Head:
