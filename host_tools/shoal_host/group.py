@@ -31,8 +31,10 @@ COMMANDS: Final = {
     "device": "firmware.device:device",
     "discover": "cluster.discover:discover",
     "doctor": "cluster.doctor:doctor",
+    "export": "data.export:export",
     "flash": "firmware.flash:flash",
     "image": "firmware.image:image",
+    "import": "data.import_files:import_files",
     "keys": "firmware.keys:keys",
     "lab": "dev.lab:lab",
     "mp": "mp.mp:mp",
@@ -55,7 +57,9 @@ COMMANDS: Final = {
 }
 """Maps each command name to its `module:attribute`, relative to the package `shoal_host.commands`."""
 
-_WRITE_USERS_FILES: Final = frozenset({"ca", "flash", "image", "keys", "mp", "ota", "provision", "qemu"})
+_WRITE_USERS_FILES: Final = frozenset(
+    {"ca", "export", "flash", "image", "keys", "mp", "ota", "provision", "qemu"}
+)
 """The commands that write only the user's own files, and may therefore write to a network share.
 
 None of them runs a node or writes to a data directory.
@@ -101,7 +105,9 @@ SECTIONS: Final = {
     "Data": {
         "backup": "Copy a running node or cluster into a file.",
         "restore": "Make a data directory from backup files.",
-        "verify": "Check every stored byte of a node.",
+        "export": "Write events to a file: JSON Lines, CSV or Parquet.",
+        "import": "Store the events of exports and archives.",
+        "verify": "Check every stored byte of a node, or an exported file.",
         "db": "Query the SQLite files of a node.",
     },
     "Development": {

@@ -28,6 +28,7 @@ from shoal.http.routes.devices import board_agent, microcontrollers, mip
 from shoal.http.routes.store import (
     append,
     events,
+    export,
     retention,
     scavenging,
     series_and_related,
@@ -48,6 +49,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         streams.ROUTES,
         append.ROUTES,
         events.ROUTES,
+        export.ROUTES,
         series_and_related.ROUTES,
         snapshots.ROUTES,
         scavenging.ROUTES,

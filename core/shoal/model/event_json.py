@@ -228,7 +228,14 @@ def _stored(content_type: str) -> str | None:
 
 
 def event_fields(event: Event) -> dict[str, Any]:
-    """Return the event's fields for CLI output, with CBOR decoded and `clock_time` always present."""
+    """Return the event's fields for CLI output, with CBOR decoded and `clock_time` always present.
+
+    CBOR is also given in base64, because JSON cannot tell its byte strings from text.
+    """
+    payloads = (
+        ("data_base64", event.data_raw, event.content_type),
+        ("metadata_base64", event.metadata_raw, event.metadata_type),
+    )
     return {
         "stream_id": event.stream_id,
         "version": event.version,
@@ -243,6 +250,8 @@ def event_fields(event: Event) -> dict[str, Any]:
         "clock_time": event.clock_time,
         "data_content_type": event.data_content_type,
         "metadata_content_type": event.metadata_content_type,
+    } | {
+        name: b64encode(raw).decode() for name, raw, content_type in payloads if raw and content_type == CBOR
     }
 
 

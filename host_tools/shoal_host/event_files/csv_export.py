@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from decimal import Decimal
 from tempfile import SpooledTemporaryFile
 from typing import Any, Final
@@ -33,6 +33,9 @@ _BEFORE_FORMULA: Final = re.compile(
 These include positions inside a cell, because a spreadsheet may split even a quoted cell at a semicolon, tab or line
 break.
 """
+_PROTECTION: Final = re.compile(
+    r"""(?:^|(?<=[;\t\r\n]))'(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^'(?=[\t\r])"""
+)
 _NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
@@ -41,7 +44,7 @@ class EventTable:
     """Buffers events and writes them as CSV at the end, because any event may add a column to the header."""
 
     def __init__(self) -> None:
-        self._columns = dict.fromkeys(OWN_COLUMNS)
+        self.columns = dict.fromkeys(OWN_COLUMNS)
         self._rows = SpooledTemporaryFile(max_size=MEMORY_BYTES)  # noqa: SIM115 # it is closed with the table
 
     def close(self) -> None:
@@ -52,22 +55,28 @@ class EventTable:
         """Add `events` to the table. Raises InvalidRequest if they have too many different fields."""
         for event in events:
             row = _row(event)
-            self._columns.update(dict.fromkeys(row))
-            if len(self._columns) > COLUMNS:
+            self.columns.update(dict.fromkeys(row))
+            if len(self.columns) > COLUMNS:
                 raise InvalidRequest(
-                    f"the events have more than {COLUMNS:,} different fields, which is too many for a table: use --json"
+                    f"the events have more than {COLUMNS:,} different fields, which is too many for a table: "
+                    "use --json, or export to .jsonl"
                 )
             self._rows.write(_encode(row) + b"\n")
 
-    def write(self, write: Callable[[str], object]) -> None:
-        """Pass the whole table to `write` as text, piece by piece."""
-        text = io.StringIO()
-        table = csv.writer(text, lineterminator="\r\n")
-        table.writerow(map(_as_text, self._columns))
+    def rows(self) -> Iterator[tuple[dict[str, Any], int]]:
+        """Yield the cells of each row by column, and the row's size in bytes."""
         self._rows.seek(0)
         for line in self._rows:
-            row = exact_value(line, None)
-            table.writerow([_cell(row.get(column)) for column in self._columns])
+            yield exact_value(line, None), len(line)
+
+    def write(self, write: Callable[[str], object], advance: Callable[[int], object] = int) -> None:
+        """Pass the whole table to `write` as text, piece by piece. `advance` counts the rows."""
+        text = io.StringIO()
+        table = csv.writer(text, lineterminator="\r\n")
+        table.writerow(map(_protected, self.columns))
+        for row, _ in self.rows():
+            advance(1)
+            table.writerow([_cell(row.get(column)) for column in self.columns])
             if text.tell() > TEXT_AT_ONCE:
                 write(text.getvalue())
                 text.seek(0)
@@ -104,9 +113,19 @@ def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, obje
 def _cell(value: object) -> object:
     if value is None or (isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)):
         return value
-    return _as_text(value if isinstance(value, str) else _encode(value).decode())
+    return _protected(as_text(value))
 
 
-def _as_text(text: str) -> str:
+def as_text(value: object) -> str:
+    """Return a string unchanged, and any other value as JSON."""
+    return value if isinstance(value, str) else _encode(value).decode()
+
+
+def _protected(text: str) -> str:
     """Escape `text` so that no spreadsheet treats it as a formula."""
     return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)
+
+
+def unprotected(cell: str) -> str:
+    """Remove the apostrophes that the export has put before text that looks like a formula."""
+    return _PROTECTION.sub("", cell)

@@ -39,7 +39,7 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
         event = record.misread or record.event
         time = () if event.occurred_at is None else (event.occurred_at,)
         content = (event.event_type, msgspec.Raw(event.data), event.metadata, event.tags, *time)
-        last = uuid5(last, msgspec.json.encode(content).decode())
+        last = uuid5(last, msgspec.json.encode(content).decode(errors="replace"))
         if event.event_id is None:
             event = msgspec.structs.replace(event, event_id=str(last))
         yield record._replace(misread=event) if record.misread else record._replace(event=event)

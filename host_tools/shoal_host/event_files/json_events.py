@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from shoal.errors import InvalidRequest
-from shoal.types import JSON, NewEvent
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.types import BINARY, JSON, Limits, NewEvent
 from shoal_host.arguments.json_text import read_json
 from shoal_host.event_files.lines import LINE_BYTES, Lines
 from shoal_host.event_files.records import Record
@@ -24,28 +25,90 @@ _BLANK: Final = re.compile(rb"\s*")
 _TABLE: Final = re.compile(rb"[^\[{]*[,;\t][^\[{]*")
 """Matches a line that looks like a CSV or TSV header rather than a JSON object or array."""
 _ONE_ARRAY: Final = "--format jsonl reads each line as one value, even if the line is an array"
+_PRINTED_PAGE: Final = re.compile(rb'\s*\{\s*(?:"stream_id":\s*"(?:[^"\\]|\\.)*",[^{\[]*)?"events":\s*\[')
+"""Matches the beginning of what `shoal read --json` and `shoal query --json` print, up to the first event."""
 
 
 class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
     event_type: str
-    data: msgspec.Raw
+    data: msgspec.Raw = msgspec.Raw(b"")
     metadata: msgspec.Raw = msgspec.Raw(b"null")
     tags: list[str] | None = None
     event_id: str | None = None
     occurred_at: int | str | None = None
+    # The remaining fields are those of an event that shoal has printed.
+    data_base64: bytes | None = None
+    data_content_type: str | None = None
+    metadata_base64: bytes | None = None
+    metadata_content_type: str = JSON
+    clock_time: str | None = None
+    epoch_us: int | None = None
+    timestamp: str | None = None
+    stream_id: str | None = None
+    version: int | None = None
+    position: int | None = None
+    check: str | None = None
+
+
+class _PrintedPage(msgspec.Struct):
+    events: list[msgspec.Raw]
 
 
 def whole_event(raw: bytes, place: str) -> NewEvent:
-    """Return the event that the JSON object `raw` describes. Raises InvalidRequest."""
+    """Return the event that the JSON object `raw` describes, as sent or as printed. Raises InvalidRequest."""
+    if raw.startswith(b'{"shoal":'):
+        raise InvalidRequest(
+            f"{place} is not an event, but part of an export: store the file with `shoal import`"
+        )
     read_json(raw, place)
     try:
         whole = msgspec.json.decode(raw, type=_WholeEvent)
     except msgspec.ValidationError as error:
         raise InvalidRequest(f"{place} is not an event: {one_line(str(error))}") from error
-    metadata = None if bytes(whole.metadata) == b"null" else whole.metadata.copy()
-    return NewEvent(
-        whole.event_type, bytes(whole.data), metadata, whole.tags, whole.event_id, JSON, whole.occurred_at
-    )
+    if whole.data_base64 is not None:
+        data, content_type = whole.data_base64, whole.data_content_type or BINARY
+    elif whole.data:
+        data, content_type = bytes(whole.data), JSON
+    else:
+        raise InvalidRequest(f"{place} is not an event: Object missing required field `data`")
+    metadata: Any = None if bytes(whole.metadata) == b"null" else whole.metadata.copy()
+    if whole.metadata_base64 is not None:
+        metadata = decode_cbor(whole.metadata_base64, Limits(), "/metadata_base64")
+    time = (whole.clock_time or whole.timestamp) if whole.occurred_at is None else whole.occurred_at
+    return NewEvent(whole.event_type, data, metadata, whole.tags, whole.event_id, content_type, time)
+
+
+def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
+    """Like `read_json_events` for whole events, but also accept the documents that `shoal read --json` prints."""
+    if _next_object(lines).strip() == b"{":  # a document that a tool such as jq has indented
+        number, document = lines.number + 1, bytearray()
+        for piece in lines.pieces():
+            document += piece
+            if len(document) > LINE_BYTES:
+                raise InvalidRequest(
+                    f"line {number} begins a value that is too large: put each event on one line"
+                )
+        yield from _printed_events(bytes(document), number)
+        return
+    while _PRINTED_PAGE.match(_next_object(lines)):
+        yield from _printed_events(next(lines), lines.number)
+    yield from read_json_events(lines, whole_event, arrays=True, of_file=of_file)
+
+
+def _next_object(lines: Lines) -> bytes:
+    """Peek at the next line if it begins an object. An array is not read, because it may be too long for the memory."""
+    return lines.beginning() if lines.beginning(0).lstrip().startswith(b"{") else b""
+
+
+def _printed_events(document: bytes, number: int) -> Iterator[Record]:
+    try:
+        page = msgspec.json.decode(document, type=_PrintedPage)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise InvalidRequest(
+            f"line {number} is not what `shoal read --json` prints ({one_line(str(error))}): put each event on one line"
+        ) from error
+    for index, raw in enumerate(page.events, 1):
+        yield Record(number, whole_event(bytes(raw), f"event {index} in line {number}"))
 
 
 def event_of(common: NewEvent) -> MakeEvent:

@@ -21,6 +21,7 @@ from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
 from shoal.types import JSON, NewEvent, timestamp
 from shoal_host.event_files.cells import number_reader, shown
+from shoal_host.event_files.csv_export import OWN_COLUMNS, unprotected
 from shoal_host.event_files.layout import Layout, TableForm, cleaned, find_layout, fitted, places
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
@@ -71,6 +72,10 @@ def read_table_events(
     header = next(rows, None)
     if header is None:
         return
+    if (
+        tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS
+    ):  # `shoal read` or `shoal export` wrote the table
+        header, rows = _unprotected(header), map(_unprotected, rows)
     table = _Table(header, layout, form, common, no_readings)
     if len(table.times) > len(form.time_columns):
         lines.warn(f"times are read from the columns {table.named(table.times)} together")
@@ -87,6 +92,10 @@ def read_table_events(
     for row in resolved(events, lines):
         misread = None if row.misread is None else _dated(row.event, row.misread)
         yield Record(row.line, _dated(row.event, row.when), misread=misread)
+
+
+def _unprotected(row: _Row) -> _Row:
+    return row._replace(cells=[*map(unprotected, row.cells)])
 
 
 def _dated(event: NewEvent, when: datetime) -> NewEvent:

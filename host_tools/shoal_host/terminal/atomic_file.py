@@ -22,16 +22,16 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
 
     Raises Failure if `path` exists or cannot be written, and OSError if the temporary file cannot be created.
     """
-    if path.exists():
-        raise Failure(f"{path} already exists: choose another name, or remove it first", USAGE)
+    _refuse_existing(path)
     descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".part", dir=path.parent)
     part = Path(name)
     try:
-        with os.fdopen(descriptor, "wb") as file:
+        with os.fdopen(descriptor, "w+b") as file:
             give_to_owner(descriptor, path.parent)
             yield file
             file.flush()
             os.fsync(file.fileno())
+        _refuse_existing(path)  # another program may have created it meanwhile
         part = part.replace(path)
         with allowing_shares():
             sync_directory(path.parent)
@@ -42,6 +42,11 @@ def new_file(path: Path) -> Iterator[BinaryIO]:
         if isinstance(error, OSError):
             raise unwritable(path, error) from error
         raise
+
+
+def _refuse_existing(path: Path) -> None:
+    if path.exists():
+        raise Failure(f"{path} already exists: choose another name, or remove it first", USAGE)
 
 
 def unwritable(path: Path, error: OSError) -> Failure:

@@ -122,6 +122,9 @@ class ServedNode(Protocol):
     async def verify(self) -> Verified:
         """Check all stored data for damage."""
 
+    async def archive_problems(self) -> list[str]:
+        """Returns why archive directories of this node cannot be written."""
+
     @property
     def leads(self) -> bool:
         """Whether this node is the leader."""
@@ -234,6 +237,8 @@ class Context:
         self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
         self.response_budget = pacing.ByteBudget(config.limits)
         self.live_budget = pacing.LiveBudget()
+        self.exports = 0
+        """How many exports are being sent."""
         self.closing = asyncio.Event()
         self.openapi: Callable[[], bytes] = bytes
         """Generates the OpenAPI document, on first use only, because that takes half a second on a small board."""

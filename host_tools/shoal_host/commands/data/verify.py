@@ -1,4 +1,4 @@
-"""`shoal verify`: checks that the stored data of a node is intact."""
+"""`shoal verify`: checks that the stored data of a node is intact, or that an exported file is unchanged."""
 
 from __future__ import annotations
 
@@ -20,19 +20,34 @@ from shoal_host.terminal.progress import LongWork
 Examples:
   shoal verify
   shoal verify --data-dir ./shoal-data --json
+  shoal verify freezer.jsonl --key freezer.key.pub
 """
+)
+@click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
+@click.option(
+    "--key",
+    metavar="PUBLIC_KEY",
+    help="Check FILE.sig with this public key: a file, or the key that the export printed.",
 )
 @data_dir_option
 @json_option
-def verify(*, data_dir: Path, as_json: bool) -> None:
-    """Check the files of a node on this machine, while its shoald is stopped.
+def verify(file: Path | None, *, key: str | None, data_dir: Path, as_json: bool) -> None:
+    """Check the files of a node on this machine, while its shoald is stopped, or check an exported FILE.
 
     The exit code is 0 if the data is intact, and 7 if it is damaged. Each finding says where the damage is.
 
     With --json it prints one document: {"ok", "segments", "records", "pending", "stores", "streams", "events",
     "snapshots", "problems", "notes", "subscriptions"}. `pending` counts entries that are safe in the journal and
     reach the database at the next start.
+
+    With FILE and --key it checks the signature, which finds any changed, missing or added byte. Without --key it checks
+    only the checksums of a .jsonl file, which find accidental damage. With --json it prints {"ok", "file", "signed"}.
     """
+    if file is not None:
+        _verify_file(file, key, as_json=as_json)
+        return
+    if key is not None:
+        raise click.UsageError("--key checks the signature of an exported file: name the FILE too")
     from shoal.storage.verify import verify as check
 
     require_board(data_dir)
@@ -59,6 +74,26 @@ def verify(*, data_dir: Path, as_json: bool) -> None:
             click.echo(one_line(_advice(data_dir)))
     if not found.ok:
         sys.exit(DAMAGED)
+
+
+def _verify_file(path: Path, key: str | None, *, as_json: bool) -> None:
+    from shoal.export_file import Reader
+    from shoal_host.event_files.signatures import check_signature
+
+    if key is not None:
+        check_signature(path, key)
+        verdict = "the signature is valid, and the file is unchanged"
+    else:
+        with path.open("rb") as file, LongWork("verifying events") as work:
+            for _ in Reader(file, sys.maxsize):
+                work.advance(1)
+        verdict = (
+            "the file is complete and matches its checksums. No signature was checked: pass --key for that"
+        )
+    if as_json:
+        print_json({"ok": True, "file": str(path), "signed": key is not None})
+    else:
+        click.echo(one_line(f"{path}: {verdict}"))
 
 
 def _advice(data_dir: Path) -> str:

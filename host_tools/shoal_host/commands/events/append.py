@@ -19,7 +19,7 @@ from shoal_host.arguments.times import When
 from shoal_host.commands.events.append_lines import Appender, LineAppends, batches
 from shoal_host.commands.events.table_options import table_options
 from shoal_host.event_files.event_ids import with_chained_ids
-from shoal_host.event_files.json_events import event_of, read_json_events, whole_event
+from shoal_host.event_files.json_events import event_of, read_json_events, read_whole_events
 from shoal_host.event_files.layout import TableForm
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record, Report
@@ -148,6 +148,7 @@ def append(
     DATA is the event's data as JSON. With `-` for DATA, each line of standard input is the data of one
     event of TYPE. With `-` for TYPE, each line is a whole event: {"event_type", "data", "metadata"?,
     "tags"?, "event_id"?, "occurred_at"?}. Lines are appended as they arrive, and each append is atomic.
+    What `shoal read --json` prints is accepted too, and its events keep their ids and times.
 
     With --file the events are read from a file in UTF-8: JSON lines, a JSON array that holds them all, or a
     table. A table is CSV, with commas, semicolons or tabs, or TSV. One row names the columns, and each row
@@ -256,8 +257,9 @@ def _records(
         raise click.UsageError(
             "with - as TYPE, each line is a whole event: put ids into the lines, and also metadata and tags"
         )
-    make = whole_event if whole else event_of(common)
-    return read_json_events(lines, make, arrays=whole or form == "json", of_file=of_file)
+    if whole:
+        return read_whole_events(lines, of_file=of_file)
+    return read_json_events(lines, event_of(common), arrays=form == "json", of_file=of_file)
 
 
 def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:

@@ -96,7 +96,7 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
         since=with_plus(query.since),
         until=with_plus(query.until),
     )
-    selection = _confined(call, requested)
+    selection = confined(call, requested)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         return await sse.tail_all(call, selection, (query.after or 0) if resumed is None else resumed)
@@ -106,7 +106,7 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
     return call.respond_with_data(responses.all_page(page, call.media))
 
 
-def _confined(call: Call, selection: EventFilter) -> EventFilter:
+def confined(call: Call, selection: EventFilter) -> EventFilter:
     """Return `selection` restricted to the streams that the token grants. Raises Forbidden, InvalidRequest."""
     access = call.access
     pattern = access.confine(selection.stream_pattern)
@@ -136,7 +136,7 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
         since=with_plus(query.since),
         until=with_plus(query.until),
     )
-    selection = _confined(call, requested)
+    selection = confined(call, requested)
     await call.store.require_reached(sent.after, "/after")
     page = await call.store.streams.read_events(
         selection, sent.after, call.page_limit(sent.limit), consistency="local"

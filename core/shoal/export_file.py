@@ -1,0 +1,215 @@
+"""The lossless format of exports and archives: JSON Lines, optionally in Zstandard or LZ4 frames.
+
+A file has a header line, a line for each event, and an end line. Each line ends with the field `check`, the CRC-32 of
+all lines so far without that field. So a reader finds the first changed line before it uses the line's event.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import chain
+from typing import Any, BinaryIO, Final, Literal
+from zlib import crc32
+
+import msgspec
+
+from shoal.accel import archive
+from shoal.errors import InvalidRequest, StorageError
+from shoal.model import event_json
+from shoal.types import JSON, Event, Snapshot
+
+Compression = Literal["zstd", "lz4"]
+
+FORMAT: Final = 1
+LINE_BYTES: Final = 32 * 1024 * 1024
+"""The longest line. The largest snapshot fits, even in base64."""
+FILE_BYTES: Final = 64 * 10**9
+"""The default limit for the size of a file after decompression."""
+SUFFIXES: Final[dict[str, Compression | None]] = {".jsonl": None, ".jsonl.zst": "zstd", ".jsonl.lz4": "lz4"}
+
+_MAGIC: Final[dict[bytes, Compression]] = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
+_PIECE_BYTES: Final = 256 * 1024
+_CHECK: Final = b',"check":"%08x"}'
+_CHECK_BYTES: Final = len(_CHECK % 0)
+_OWN_LINE: Final = b'{"shoal":'
+
+
+class DamagedFile(StorageError):
+    """A file is cut off, changed, too large or not in this format. `facts["line"]` is the line's number."""
+
+
+class Header(msgspec.Struct, frozen=True, tag_field="shoal", tag="header"):
+    """The first line. `origin` says where the events come from and how they were selected."""
+
+    kind: Literal["export", "archive"] = "export"
+    origin: dict[str, Any] = {}
+    format: int = FORMAT
+
+
+class Beginning(msgspec.Struct, frozen=True):
+    """Precedes a stream's first event if the events before `version` were removed. `snapshot` covers those events."""
+
+    stream_id: str
+    version: int
+    snapshot: Snapshot | None = None
+
+
+class _Beginning(msgspec.Struct, tag_field="shoal", tag="beginning"):
+    stream_id: str
+    version: int
+    snapshot: event_json.ReadSnapshot | None
+
+
+class _End(msgspec.Struct, tag_field="shoal", tag="end"):
+    events: int
+
+
+_encode: Final = msgspec.json.Encoder().encode
+_decode_event: Final = msgspec.json.Decoder(event_json.ReadEvent).decode
+_decode_own: Final = msgspec.json.Decoder(Header | _Beginning | _End).decode
+
+
+def compression_of(name: str) -> Compression | None:
+    """Return the compression that a file name's suffix chooses. Raises InvalidRequest."""
+    for suffix, compression in SUFFIXES.items():
+        if name.lower().endswith(suffix):
+            return compression
+    raise InvalidRequest(f"the file name {name!r} must end with one of {', '.join(SUFFIXES)}")
+
+
+class Writer:
+    """Encodes a file part by part. Each part is a frame of its own, so no compressor state stays in memory."""
+
+    def __init__(self, header: Header, compression: Compression | None) -> None:
+        self.events = 0
+        self._compression = compression
+        self._check = 0
+        self._lines = [self._line(header)]
+
+    def encode(self, items: Iterable[Event | Beginning]) -> bytes:
+        """Return the next part of the file. Raises InvalidRequest if an item is too large for a line."""
+        for item in items:
+            if isinstance(item, Beginning):
+                snapshot = item.snapshot and event_json.snapshot(item.snapshot, JSON)
+                fields = {"shoal": "beginning"} | msgspec.structs.asdict(item) | {"snapshot": snapshot}
+                self._lines.append(self._line(fields))
+            else:
+                shown = event_json.event(item, JSON)
+                if shown.clock_time is msgspec.UNSET:
+                    msgspec.structs.force_setattr(shown, "clock_time", shown.timestamp)
+                self._lines.append(self._line(shown))
+                self.events += 1
+        part, self._lines = b"".join(self._lines), []
+        try:
+            return archive.compress(part, self._compression) if part and self._compression else part
+        except archive.MissingLibrary as error:
+            raise InvalidRequest(str(error), pointer="format") from error
+
+    def end(self) -> bytes:
+        """Return the last part. Without it, readers refuse the file as cut off."""
+        self._lines.append(self._line(_End(self.events)))
+        return self.encode(())
+
+    def _line(self, value: object) -> bytes:
+        # JSON has line breaks only between tokens, where a space means the same.
+        fields = _encode(value)[:-1].replace(b"\n", b" ").replace(b"\r", b" ")
+        if len(fields) + _CHECK_BYTES > LINE_BYTES:
+            raise InvalidRequest(
+                f"an event or snapshot exceeds the {LINE_BYTES:,} bytes of a line: use `shoal backup` instead"
+            )
+        self._check = crc32(fields, self._check)
+        return b"%b%b\n" % (fields, _CHECK % self._check)
+
+
+class Reader:
+    """Yields the items of a file in constant memory. Raises DamagedFile, and OSError if the file cannot be read.
+
+    The compression is recognised by the content. The file is whole only if the iteration ends without an error.
+    """
+
+    def __init__(self, file: BinaryIO, max_bytes: int = FILE_BYTES) -> None:
+        self.line = 1
+        """The number of the line that was read last."""
+        self.size = 0
+        """The size in bytes of the lines read so far."""
+        self._check = 0
+        self._lines = self._split(file, max_bytes)
+        first = next(self._lines, b"").removeprefix(b"\xef\xbb\xbf")
+        header = self._decoded(first) if first.startswith(_OWN_LINE) else None
+        if not isinstance(header, Header):
+            raise self._damaged(
+                "is not the header of an export or archive. Other JSON and CSV files are for `shoal append --file`"
+            )
+        if header.format != FORMAT:
+            raise self._damaged(
+                f"declares format {header.format}, but this release reads {FORMAT}: update shoal"
+            )
+        self.header = header
+
+    def __iter__(self) -> Iterator[Event | Beginning]:
+        for line in self._lines:
+            item = self._decoded(line)
+            if isinstance(item, event_json.ReadEvent):
+                yield item.event()
+            elif isinstance(item, _Beginning):
+                yield Beginning(item.stream_id, item.version, item.snapshot and item.snapshot.snapshot())
+            elif isinstance(item, Header):
+                raise self._damaged("is a second header: pass each file separately")
+            elif next(self._lines, None) is None:
+                return
+            else:
+                raise self._damaged("follows the end line: remove it, or pass each file separately")
+        raise self._damaged("is missing: the file is cut off before its end line. Copy or export it again")
+
+    def _decoded(self, line: bytes) -> event_json.ReadEvent | Header | _Beginning | _End:
+        line = line.removesuffix(b"\r")
+        self._check = crc32(line[:-_CHECK_BYTES], self._check)
+        if not line.endswith(_CHECK % self._check):
+            raise self._damaged(
+                "does not match its checksum: it was changed or added, or lines before it were removed. Use an "
+                "unchanged copy of the file"
+            )
+        try:
+            item: event_json.ReadEvent = (_decode_own if line.startswith(_OWN_LINE) else _decode_event)(line)
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+            raise self._damaged(f"is not valid ({error}): use an unchanged copy of the file") from error
+        return item
+
+    def _split(self, file: BinaryIO, max_bytes: int) -> Iterator[bytes]:
+        """Yield the lines after decompression, and keep `line` up to date."""
+        start = file.read(4)
+        pieces: Iterator[bytes] = chain([start], iter(partial(file.read, _PIECE_BYTES), b""))
+        if start in _MAGIC:
+            pieces = archive.decompress_stream(pieces, _MAGIC[start])
+        held = bytearray()
+        try:
+            for piece in pieces:
+                *ended, rest = piece.split(b"\n")
+                held += ended[0] if ended else rest
+                if len(held) > LINE_BYTES:
+                    raise self._damaged(
+                        f"is longer than the limit of {LINE_BYTES:,} bytes, so shoal did not write it"
+                    )
+                if ended:
+                    ended[0], held = bytes(held), bytearray(rest)
+                for line in ended:
+                    self.size += len(line) + 1
+                    if self.size > max_bytes:
+                        raise self._damaged(
+                            f"expands the file beyond the limit of {max_bytes:,} bytes: if you trust the file, raise "
+                            "--max-size"
+                        )
+                    yield line
+                    self.line += 1
+        except archive.DecompressionError as error:
+            raise self._damaged(f"cannot be read, because {error}. Copy or export the file again") from error
+        except archive.MissingLibrary as error:
+            raise InvalidRequest(str(error)) from error
+        if held:
+            raise self._damaged(
+                "has no line end: the file is cut off or is not an export. Copy or export it again"
+            )
+
+    def _damaged(self, cause: str) -> DamagedFile:
+        return DamagedFile(f"line {self.line} {cause}", line=self.line)

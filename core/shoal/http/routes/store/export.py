@@ -1,0 +1,101 @@
+"""The route that exports events in the format of `shoal.export_file`."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from typing import Annotated, Any, Final, Literal
+
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import ShuttingDown, TooBusy
+from shoal.export_file import Writer, compression_of
+from shoal.http.protocol import cancellation, negotiation
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.pacing import write_parts
+from shoal.http.protocol.params import ReadQuery, Since, Texts, Until, with_plus
+from shoal.http.protocol.routing import Response, Route
+from shoal.http.routes.store.events import confined
+from shoal.store.transfer.exporting import Export
+from shoal.types import EventFilter
+
+EXPORTS_AT_ONCE: Final = 4
+"""Each export holds one page of events in memory."""
+
+_MEDIA: Final = {
+    "jsonl": negotiation.NDJSON,
+    "jsonl.zst": "application/zstd",
+    "jsonl.lz4": "application/x-lz4",
+}
+
+
+class ExportQuery(ReadQuery, frozen=True, kw_only=True):
+    """Returns the file that `shoal export` writes. A file without its end line is incomplete.
+
+    Without `format`, the header `Accept` chooses the compression.
+    """
+
+    format: Literal["jsonl", "jsonl.zst", "jsonl.lz4"] | None = None
+    stream_pattern: (
+        Annotated[str, Meta(min_length=1, description="`*` matches any characters, `?` exactly one.")] | None
+    ) = None
+    types: Texts | None = None
+    since: Since | None = None
+    until: Until | None = None
+
+
+async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
+    """Stream the selected events. After a failure the connection is closed, and the file has no end line."""
+    context = call.context
+    if context.exports >= EXPORTS_AT_ONCE:
+        raise TooBusy(f"{EXPORTS_AT_ONCE} exports are running: try again when one has finished")
+    context.exports += 1
+    try:
+        response = await cancellation.run(call, _send(call, query), None)
+    finally:
+        context.exports -= 1
+    if response is None:
+        raise ShuttingDown("the node is shutting down: request the export again after it has restarted")
+    return response
+
+
+async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
+    selection = EventFilter(
+        types=query.types or (),
+        stream_pattern=query.stream_pattern,
+        since=with_plus(query.since),
+        until=with_plus(query.until),
+    )
+    source = Export(call.store, confined(call, selection), "local")
+    suffix = query.format or next(suffix for suffix, media in _MEDIA.items() if media == call.media)
+    name = f"{call.store.name}.{suffix}"
+    writer = Writer(await source.start(), compression_of(name))
+    first = await asyncio.to_thread(
+        writer.encode, ()
+    )  # fails before the status is sent if a library is missing
+    headers = {"Cache-Control": "no-store", "Content-Disposition": f'attachment; filename="{name}"'}
+    response = call.in_parts(_MEDIA[suffix], headers=headers | call.context.reply_headers(call.store))
+    if call.head_only:
+        return response
+    await response.prepare(call.request)
+    await response.write(first)
+    async with aclosing(source.pages()) as pages:
+        async for items in pages:
+            await write_parts(response, await asyncio.to_thread(writer.encode, items))
+    await response.write_eof(writer.end())
+    return response
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "GET",
+        "/export",
+        export,
+        ExportQuery,
+        "read",
+        "Export events as a file",
+        {200: Response("A file for `shoal import`", bytes, tuple(_MEDIA.values()))},
+        problems=(TooBusy, ShuttingDown),
+    ),
+)

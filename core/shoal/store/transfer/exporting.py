@@ -1,0 +1,127 @@
+"""Reads the events of an export: those that the store held at one position, and the snapshots that they need."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from typing import Final
+
+from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned, Unavailable
+from shoal.export_file import Beginning, Header
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.time.timestamps import parse_timestamp
+from shoal.store.api import Store
+from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
+
+PAGE: Final = 1_000
+STREAMS_REMEMBERED: Final = 50_000
+"""Bounds the memory of an export. A stream that was forgotten costs one more read."""
+
+
+class Export:
+    """One export of the events that `selection` selects. Events that are appended meanwhile are left out."""
+
+    def __init__(self, store: Store, selection: EventFilter, consistency: Consistency | None = None) -> None:
+        if (selection.stream_pattern or "").startswith(SYSTEM_PREFIX):
+            raise InvalidRequest(
+                "system streams (`$...`) belong to their store and are not exported: read them with `shoal query`",
+                pointer="stream_pattern",
+            )
+        self.position = 0
+        """How far the store has been read."""
+        self.head = 0
+        """The last position that the export includes. `start` sets it."""
+        self._store = store
+        self._selection = selection
+        self._consistency = consistency
+        self._whole_streams = not selection.types and selection.since is None and selection.until is None
+        self._history: str | None = None
+        self._last_versions: dict[str, int] = {}
+
+    async def start(self) -> Header:
+        """Fix the export's last position, and return the header of its file."""
+        store, selection = self._store, self._selection
+        self.head = (await store.streams.read_events(selection, None, 1, consistency=self._consistency)).head
+        self._history = store.history or None
+        times = {"since": selection.since, "until": selection.until}
+        origin = {
+            "store": store.name,
+            "history": self._history,
+            "head": self.head,
+            "stream_pattern": selection.stream_pattern,
+            "types": selection.types,
+        } | {name: timestamp(parse_timestamp(at, name)) for name, at in times.items() if at is not None}
+        return Header("export", {name: value for name, value in origin.items() if value})
+
+    async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
+        """Yield the items of the file. Raises Unavailable if a removal or deletion would leave a stream incomplete."""
+        while self.position < self.head:
+            page = await self._store.streams.read_events(
+                self._selection, self.position, PAGE, consistency=self._consistency, history=self._history
+            )
+            items: list[Event | Beginning] = []
+            for event in page.events:
+                if event.position > self.head or event.stream_id.startswith(SYSTEM_PREFIX):
+                    continue
+                last = self._last_versions.get(event.stream_id)
+                if last is None and event.version > 0 and (beginning := await self._beginning(event)):
+                    yield [*items, beginning]  # snapshots can be large, so hold only one at a time
+                    items = []
+                elif last is not None and self._whole_streams and event.version != last + 1:
+                    raise _removed(event.stream_id)
+                self._last_versions[event.stream_id] = event.version
+                items.append(event)
+            self.position = min(page.next, self.head)
+            if self.position == self.head or len(self._last_versions) > STREAMS_REMEMBERED:
+                await self._forget_streams()
+            yield items
+
+    async def _beginning(self, event: Event) -> Beginning | None:
+        """Return the stream's `Beginning` if `event` is the first event that a removal has left."""
+        try:
+            page = await self._store.streams.read_page(
+                event.stream_id, None, 1, consistency=self._consistency
+            )
+        except (StreamNotFound, StreamTombstoned):
+            raise _removed(event.stream_id) from None
+        if any(first.version > event.version for first in page.events):
+            raise _removed(event.stream_id)
+        if page.begins_at != event.version:
+            return None
+        # A partial export may lack the later events, so its snapshot must not include them.
+        last = page.version if self._whole_streams else event.version
+        return Beginning(event.stream_id, event.version, await self._covering_snapshot(event, last))
+
+    async def _covering_snapshot(self, first: Event, last: int) -> Snapshot | None:
+        """Return the latest snapshot up to version `last` that an aggregate of the exported events can start from."""
+        store, consistency = self._store, self._consistency
+        for snapshot in reversed(await store.snapshots.list(first.stream_id, consistency=consistency)):
+            if snapshot.version == first.version - 1:
+                return snapshot
+            if first.version <= snapshot.version <= last:
+                event = await store.streams.read_event(
+                    first.stream_id, snapshot.version, consistency=consistency
+                )
+                # Aggregates ignore a snapshot that was saved before its event.
+                if event.position <= self.head and event.epoch_us <= snapshot.epoch_us:
+                    return snapshot
+        return None
+
+    async def _forget_streams(self) -> None:
+        """Check that the streams read so far still exist. A deleted stream may have lost events before their turn."""
+        unseen, self._last_versions = self._last_versions, {}
+        after = None
+        while unseen:
+            page = await self._store.streams.list_page(
+                "", self._selection.stream_pattern, after, 10 * PAGE, consistency=self._consistency
+            )
+            for stream in page.streams:
+                unseen.pop(stream.stream_id, None)
+            after = page.next
+            if unseen and after is None:
+                raise _removed(min(unseen))
+
+
+def _removed(stream_id: str) -> Unavailable:
+    return Unavailable(
+        f"events of stream {stream_id!r} were removed during the export, so it would be incomplete: export again"
+    )

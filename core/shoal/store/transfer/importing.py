@@ -1,0 +1,312 @@
+"""Appends the events of an export or archive to a store. A repeated import stores nothing twice."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from shoal.base.decimals import exact_value
+from shoal.errors import (
+    BodyTooLarge,
+    EventDeleted,
+    EventIdReused,
+    InvalidRequest,
+    NotFound,
+    ShoalError,
+    StreamNotFound,
+    StreamTombstoned,
+    WrongExpectedVersion,
+)
+from shoal.export_file import Beginning, Reader
+from shoal.model.encoding.content_digest import content_digest
+from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.reads import aggregates
+from shoal.model.time.timestamps import Exact
+from shoal.store.api import Store
+from shoal.types import ANY_VERSION, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
+
+BATCH_EVENTS: Final = 1_000
+BATCH_BYTES: Final = 1024 * 1024
+REFUSALS: Final = 1_000
+"""An import stops after it has refused this many streams."""
+
+_BATCH_STREAMS: Final = Limits().writes_per_append
+_OF_ONE_STREAM: Final = (EventIdReused, EventDeleted, StreamTombstoned, InvalidRequest)
+_Line = tuple[int, Event | Beginning]
+
+
+class Import:
+    """Imports files into `store`, and counts the outcome. A stream that cannot be imported does not stop the others.
+
+    - `keep_order` also keeps the order between streams, which needs many small appends.
+    - `require_snapshot=False` accepts a stream whose aggregate will lack its removed beginning.
+    - `reuse_ids` stores events again that were deleted with their stream.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        *,
+        keep_order: bool = False,
+        require_snapshot: bool = True,
+        reuse_ids: bool = False,
+    ) -> None:
+        self.stored = 0
+        self.known = 0
+        self.left_out = 0
+        """The number of events of system streams and of refused streams."""
+        self.refused: dict[str, str] = {}
+        """The reason for each stream that was refused."""
+        self.awaiting_snapshot: dict[str, Snapshot] = {}
+        """The snapshots that can be saved only once their event is stored."""
+        self.in_flight = False
+        """Whether an append was sent whose result is not known."""
+        self._store = store
+        self._keep_order = keep_order
+        self._require_snapshot = require_snapshot
+        self._reuse_ids = reuse_ids
+        self._skip_known = True
+        self._beginning: Beginning | None = None
+        self._batch: dict[str, list[Event]] = {}
+        self._lines: dict[tuple[str, int], int] = {}
+
+    async def run(self, reader: Reader, progress: Callable[[], object] = lambda: None) -> None:
+        """Import one file, and call `progress` after each batch. Raises DamagedFile and the errors of an append."""
+        batches = _batches(reader)
+        while lines := await asyncio.to_thread(next, batches, []):
+            self._lines = {(item.stream_id, item.version): number for number, item in lines}
+            for _, item in lines:
+                if isinstance(item, Beginning):
+                    self._beginning = item
+                else:
+                    await self._take(item)
+            await self._flush()
+            progress()
+            if len(self.refused) >= REFUSALS:
+                raise InvalidRequest(f"the import stopped after it had refused {len(self.refused):,} streams")
+
+    async def _take(self, event: Event) -> None:
+        stream_id, batch = event.stream_id, self._batch
+        beginning, self._beginning = self._beginning, None
+        if beginning is not None and not stream_id.startswith(SYSTEM_PREFIX):
+            await self._begin(beginning, event)
+        if stream_id in batch:
+            if self._keep_order and stream_id != next(reversed(batch)):
+                await self._flush()
+        elif len(batch) >= _BATCH_STREAMS:
+            await self._flush()
+        if stream_id in self.refused or stream_id.startswith(SYSTEM_PREFIX):
+            self.left_out += 1
+            return
+        batch.setdefault(stream_id, []).append(event)
+        snapshot = self.awaiting_snapshot.get(stream_id)
+        if snapshot is not None and event.version >= snapshot.version:
+            await self._flush()
+            if stream_id not in self.refused:
+                await self._save(snapshot, event)
+                del self.awaiting_snapshot[stream_id]
+
+    async def _begin(self, beginning: Beginning, first: Event) -> None:
+        """Decide whether the stream in the store can continue with `first`, and whether it needs the snapshot."""
+        stream_id, snapshot = beginning.stream_id, beginning.snapshot
+        try:
+            page = await self._store.streams.read_page(stream_id, None, 1)
+        except StreamNotFound:
+            page = None
+        except StreamTombstoned as error:
+            self._refuse(first, error.detail)
+            return
+        known = page and await self._find(stream_id, first.event_id)
+        if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
+            reason = _why_uncovered(beginning)
+        elif known or page.version == first.version - 1:
+            reason = None  # the store has the earlier events, or its own snapshot of them
+            if known and known.version != first.version:
+                return
+        else:
+            reason = (
+                f"the file has it from version {first.version}, but in the store it ends at {page.version}"
+            )
+        if reason is None and snapshot is not None:
+            self.awaiting_snapshot[stream_id] = snapshot
+        elif reason is not None and self._require_snapshot:
+            self._refuse(
+                first,
+                f"{reason}, so its aggregate would be wrong. Import its archives first, oldest first and into an empty "
+                "stream, or pass --no-snapshot to import the events anyway",
+            )
+
+    async def _save(self, snapshot: Snapshot, event: Event) -> None:
+        """Save `snapshot` under the version that corresponds to it in the store. `event` has just been stored."""
+        stream_id, store = event.stream_id, self._store
+        stored = await store.streams.find_event(event.event_id, stream_id)
+        version = stored.version - (event.version - snapshot.version)
+        page = await store.streams.read_page(stream_id, None, 1)
+        state = _value(snapshot.data_raw, snapshot.content_type)
+        if page.begins_at is None and version < page.events[0].version:
+            # No version precedes the stream's first event, so the snapshot has to include that event.
+            saved = exact_value(snapshot.data_raw, snapshot.content_type)
+            version, state = (
+                stored.version,
+                aggregates.foldl(aggregates.fields([event], exact_value), saved, exact=True),
+            )
+        if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
+            metadata = _value(snapshot.metadata_raw, snapshot.metadata_type)
+            await store.snapshots.save(stream_id, version, state, metadata)
+
+    async def _flush(self) -> None:
+        batch = dict(self._batch)
+        self._batch.clear()
+        if len(batch) > 1:
+            with suppress(*_OF_ONE_STREAM):  # the appends below find the stream that causes the error
+                await self._append(batch)
+                return
+        for stream_id, events in batch.items():
+            await self._append_to(stream_id, events)
+
+    async def _append_to(self, stream_id: str, events: list[Event]) -> None:
+        """Append the events that the stream lacks, or refuse the stream."""
+        deletion = None
+        while events and stream_id not in self.refused:
+            try:
+                await self._append({stream_id: events}, deletion)
+            except EventIdReused as error:
+                events = await self._without_known(events, error)
+            except EventDeleted as error:
+                if not self._reuse_ids or deletion is not None:
+                    self._refuse(events[0], f"{error.detail} (--reuse-ids does that)")
+                deletion = error.reuse_ids
+            except StreamTombstoned as error:
+                self._refuse(events[0], error.detail)
+            except InvalidRequest as error:
+                if error.pointer.endswith("occurred_at"):
+                    raise  # the node's feature level is too low, which affects every stream
+                if isinstance(error, BodyTooLarge) and len(events) > 1:
+                    await self._append_to(stream_id, events[: len(events) // 2])
+                    events = events[len(events) // 2 :]
+                else:
+                    self._refuse(events[0], error.detail)
+            else:
+                return
+        self.left_out += len(events)
+
+    async def _append(self, batch: Mapping[str, list[Event]], deletion: int | None = None) -> None:
+        writes = [
+            StreamWrite(name, ANY_VERSION, [*map(_new, events)], deletion) for name, events in batch.items()
+        ]
+        self.in_flight = True
+        try:
+            result = await self._store.streams.append_many(writes, skip_known=self._skip_known)
+        except ShoalError as error:
+            self.in_flight = error.outcome == "unknown"
+            if not (isinstance(error, InvalidRequest) and self._skip_known and error.pointer == "skip_known"):
+                raise
+            self._skip_known = False  # `_without_known` does the same for older nodes, more slowly
+            await self._append(batch, deletion)
+            return
+        self.in_flight = False
+        count = sum(map(len, batch.values()))
+        known = count if result.duplicate else result.skipped
+        self.known += known
+        self.stored += count - known
+
+    async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
+        """Return `events` without some that are stored. Unlike the node, this comparison ignores their times."""
+        stream_id = events[0].stream_id
+        found = await self._find(stream_id, error.event_id) or await self._find(stream_id, events[0].event_id)
+        page = found and await self._store.streams.read_page(stream_id, found.version, len(events))
+        stored = {event.event_id: _digest(event) for event in page.events} if page else {}
+        new = [event for event in events if event.event_id not in stored]
+        for event in events:
+            if event.event_id in stored and stored[event.event_id] != _digest(event):
+                self._refuse(
+                    event, f"the store has another event with the id {event.event_id!r}: use another store"
+                )
+                return events
+        if len(new) == len(events):
+            new = events[await self._count_removed(events) :]
+        if len(new) == len(events):
+            self._refuse(events[0], f"the store has removed another event with the id {error.event_id!r}")
+        self.known += len(events) - len(new)
+        return new
+
+    async def _count_removed(self, events: list[Event]) -> int:
+        """Count leading events that the store had and has removed. It remembers their ids, but cannot read them.
+
+        An append with an impossible expected version stores nothing, but still recognises duplicates.
+        """
+        count = len(events)
+        while count:
+            timed = [*map(_new, events[:count])]
+            for sent in ([replace(event, occurred_at=None) for event in timed], timed):
+                with suppress(EventIdReused, WrongExpectedVersion):
+                    await self._store.streams.append(
+                        events[0].stream_id, MAX_VERSION, sent, skip_known=self._skip_known
+                    )
+                    return count
+            count //= 2
+        return 0
+
+    async def _find(self, stream_id: str, event_id: str) -> Event | None:
+        try:
+            return await self._store.streams.find_event(event_id, stream_id)
+        except NotFound:
+            return None
+
+    def _refuse(self, event: Event, reason: str) -> None:
+        line = self._lines[event.stream_id, event.version]
+        self.refused.setdefault(event.stream_id, f"line {line}: {reason}")
+
+
+def _batches(reader: Reader) -> Iterator[list[_Line]]:
+    """Yield the items with their line numbers. Each stream of an archive gets the `Beginning` that it implies."""
+    lines: list[_Line] = []
+    size, stream_id, is_archive = 0, None, reader.header.kind == "archive"
+    for item in reader:
+        if is_archive and item.stream_id != stream_id:
+            stream_id = item.stream_id
+            lines.append((reader.line, Beginning(stream_id, item.version)))
+        if len(lines) >= BATCH_EVENTS or (lines and reader.size - size > BATCH_BYTES):
+            yield lines
+            lines, size = [], reader.size
+        lines.append((reader.line, item))
+    yield lines
+
+
+def _why_uncovered(beginning: Beginning) -> str | None:
+    """Return why the file does not make up for the events before `beginning`, or None if it does."""
+    snapshot, lacking = beginning.snapshot, f"the file lacks its events before version {beginning.version}"
+    if snapshot is None:
+        return f"{lacking} and has no snapshot of them" if beginning.version else None
+    if snapshot.version < beginning.version and not isinstance(snapshot.data, Mapping):
+        return f"{lacking}, and their snapshot is not an object that the next event can be folded into"
+    return None
+
+
+def _new(event: Event) -> NewEvent:
+    return NewEvent(
+        event.event_type,
+        event.data_raw,
+        _value(event.metadata_raw, event.metadata_type),
+        event.tags or None,
+        event.event_id,
+        event.data_content_type,
+        Exact(event.clock_us),
+    )
+
+
+def _value(raw: bytes | None, content_type: str | None) -> Any:
+    """Return a stored payload in a form that a store accepts. JSON stays encoded, so that no digit changes."""
+    if raw is None:
+        return None
+    return Raw(raw) if content_type is None else exact_value(raw, content_type)
+
+
+def _digest(event: Event) -> bytes:
+    content = (event.data_raw, event.content_type, event.metadata_raw, event.metadata_type, event.tags)
+    return content_digest(event.event_type, *content, exact=True)

@@ -1,0 +1,162 @@
+"""`shoal export`: writes events to a file for another board, a spreadsheet or an auditor."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing, closing
+from importlib.util import find_spec
+from pathlib import Path
+from typing import BinaryIO, Final
+
+import click
+
+from shoal.export_file import SUFFIXES, Beginning, Compression, Writer
+from shoal.store.transfer.exporting import Export
+from shoal.types import Event, EventFilter
+from shoal_host.arguments.options import NAME, Target, environment, target_options
+from shoal_host.arguments.times import since_option, until_option
+from shoal_host.event_files.csv_export import EventTable
+from shoal_host.terminal.atomic_file import new_file
+from shoal_host.terminal.exits import USAGE, Failure, one_line
+from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.signals import run_until_signalled
+
+_SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  shoal export all.jsonl.zst
+  shoal export freezer.jsonl --pattern 'freezer-*' --since '30d ago' --sign freezer.key
+  shoal export readings.parquet --type measured
+"""
+)
+@click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "--pattern", type=NAME, metavar="PATTERN", help="Only streams that match; * is any text, ? one character."
+)
+@click.option(
+    "--type",
+    "types",
+    type=NAME,
+    multiple=True,
+    metavar="TYPE",
+    help="Only events of this type; may be repeated.",
+)
+@since_option
+@until_option
+@click.option(
+    "--sign",
+    "key_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="KEY",
+    help="Write the signature FILE.sig with the private key in this file, which is created if it is missing.",
+)
+@target_options
+def export(
+    file: Path,
+    *,
+    pattern: str | None,
+    types: tuple[str, ...],
+    since: int | None,
+    until: int | None,
+    key_path: Path | None,
+    target: Target,
+    as_json: bool,
+) -> None:
+    """Write events to FILE, which must not exist yet.
+
+    The suffix chooses the format. .jsonl, .jsonl.zst and .jsonl.lz4 are lossless, and `shoal import` reads them. .csv
+    and .parquet have a column for each field of the data. System streams (`$...`) are left out, and so are events that
+    are appended during the export.
+
+    With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?}.
+    """
+    from shoal_host.event_files import signatures
+
+    suffix, signature = _suffix(file), signatures.signature_path(file)
+    if signature.exists() and not file.exists():
+        raise Failure(
+            f"{signature} belongs to an earlier file: choose another name, or remove it first", USAGE
+        )
+    if key_path is not None and key_path.resolve() in {file.resolve(), signature.resolve()}:
+        raise click.UsageError("--sign takes the file of a private key, such as export.key")
+    key = None if key_path is None else signatures.signing_key(key_path)
+    selection = EventFilter(types=types, stream_pattern=pattern, since=since, until=until)
+    # FILE gets its name last, so that it never exists without its signature.
+    with new_file(file) as content:
+        events = _write(target, selection, suffix, content)
+        size = content.tell()
+        if key is not None:
+            with new_file(signature) as signed:
+                signed.write(key.sign(signatures.digest_of(content)))
+    extra = {} if key is None else {"signature": str(signature), "public_key": signatures.public_text(key)}
+    if as_json:
+        print_json({"file": str(file), "events": events, "bytes": size} | extra)
+        return
+    click.echo(one_line(f"{file}: {events:,} events, {size:,} bytes"))
+    if extra:
+        click.echo(one_line(f"signature: {signature}") + f"\npublic key: {extra['public_key']}")
+    if not events:
+        note("no event was found")
+
+
+def _suffix(file: Path) -> str:
+    suffix = next(filter(file.name.lower().endswith, _SUFFIXES), None)
+    if suffix is None:
+        raise click.UsageError(f"FILE must end with one of {', '.join(_SUFFIXES)}")
+    if suffix == ".parquet" and find_spec("pyarrow") is None:
+        raise Failure(
+            "Parquet needs the library pyarrow: install shoal with the extra `parquet`, or use .csv", USAGE
+        )
+    return suffix
+
+
+def _write(target: Target, selection: EventFilter, suffix: str, file: BinaryIO) -> int:
+    """Write the selected events in the format of `suffix`, and return their number."""
+    if suffix in SUFFIXES:
+        return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file))
+    with closing(EventTable()) as table:
+        events = run_until_signalled(_fill_table(target, selection, table))
+        with LongWork("writing the table", total=events) as work:
+            if suffix == ".csv":
+                table.write(lambda text: file.write(text.encode()), work.advance)
+            else:
+                from shoal_host.event_files.parquet_export import write_parquet
+
+                write_parquet(table, file, work.advance)
+        return events
+
+
+async def _write_lines(
+    target: Target, selection: EventFilter, compression: Compression | None, file: BinaryIO
+) -> int:
+    async with environment().connect(target) as store:
+        source = Export(store, selection)
+        writer = Writer(await source.start(), compression)
+        await _read(source, lambda items: file.write(writer.encode(items)))
+    await asyncio.to_thread(file.write, writer.end())
+    return writer.events
+
+
+async def _fill_table(target: Target, selection: EventFilter, table: EventTable) -> int:
+    async with environment().connect(target) as store:
+        source = Export(store, selection)
+        await source.start()
+        return await _read(
+            source, lambda items: table.take(item for item in items if isinstance(item, Event))
+        )
+
+
+async def _read(source: Export, take: Callable[[list[Event | Beginning]], object]) -> int:
+    events = 0
+    with LongWork("exporting", total=source.head) as work:
+        async with aclosing(source.pages()) as pages:
+            async for items in pages:
+                await asyncio.to_thread(take, items)
+                events += sum(isinstance(item, Event) for item in items)
+                work.advance(source.position - work.done)
+    return events

@@ -1,0 +1,131 @@
+"""`shoal import`: appends the events of exports and archives to a store."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import click
+
+from shoal.errors import ShoalError
+from shoal.export_file import FILE_BYTES, DamagedFile, Reader
+from shoal.store.transfer.importing import Import
+from shoal_host.arguments.amounts import SIZES_BYTES, Amount
+from shoal_host.arguments.options import Target, environment, target_options
+from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
+from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.signals import run_until_signalled
+
+
+@click.command(
+    "import",
+    epilog="""\b
+Examples:
+  shoal import all.jsonl.zst
+  shoal import freezer.jsonl --url http://other-board:4589
+""",
+)
+@click.argument(
+    "files",
+    metavar="FILE...",
+    nargs=-1,
+    required=True,
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+)
+@click.option(
+    "--keep-order", is_flag=True, help="Also keep the order between streams. This can be much slower."
+)
+@click.option(
+    "--no-snapshot",
+    is_flag=True,
+    help="Also import streams whose aggregate would lack their removed beginning.",
+)
+@click.option("--reuse-ids", is_flag=True, help="Store events again that were deleted with their stream.")
+@click.option(
+    "--max-size",
+    type=Amount("size", SIZES_BYTES, "100G"),
+    default=f"{FILE_BYTES // 10**9}G",
+    show_default=True,
+    help="Refuse a file that is larger than this after decompression.",
+)
+@target_options
+def import_files(
+    files: tuple[Path, ...],
+    *,
+    keep_order: bool,
+    no_snapshot: bool,
+    reuse_ids: bool,
+    max_size: int,
+    target: Target,
+    as_json: bool,
+) -> None:
+    """Store the events of exports and archives.
+
+    Streams, ids, types, data, metadata, tags and times are restored. An import can be interrupted and repeated: an
+    event whose id and content its stream already has is not stored again. If a stream is refused, the others are still
+    imported, and the exit code is 3.
+
+    With --json it prints one document: {"stored", "already_there", "left_out"}.
+    """
+
+    async def run() -> Import:
+        async with environment().connect(target) as store:
+            job = Import(store, keep_order=keep_order, require_snapshot=not no_snapshot, reuse_ids=reuse_ids)
+            try:
+                await _import_all(job, files, max_size)
+            except ShoalError as error:
+                _explain(error, job, as_json=as_json)
+                raise
+            return job
+
+    job = run_until_signalled(run())
+    if as_json:
+        print_json(_counts(job))
+    else:
+        click.echo(_summary(job))
+
+
+async def _import_all(job: Import, files: tuple[Path, ...], max_size: int) -> None:
+    """Import the files in order. Raises ShoalError for every kind of failure."""
+    for path in files:
+        try:
+            await _import_one(job, path, max_size)
+        except DamagedFile as error:
+            raise DamagedFile(f"{path}: {error}", file=str(path), **error.facts) from error
+        except OSError as error:
+            raise Failure(f"{path} cannot be read ({error.strerror})") from error
+        except asyncio.CancelledError:
+            raise Interrupted(outcome="unknown" if job.in_flight else "not-applied") from None
+    if job.refused:
+        raise Failure(f"{len(job.refused):,} of the streams could not be imported", CONFLICT)
+
+
+async def _import_one(job: Import, path: Path, max_size: int) -> None:
+    with await asyncio.to_thread(path.open, "rb") as file:
+        size = (await asyncio.to_thread(path.stat)).st_size
+        reader = await asyncio.to_thread(Reader, file, max_size)
+        with LongWork("importing", in_bytes=True, total=size or None) as work:
+            await job.run(reader, lambda: work.advance((file.tell() if size else reader.size) - work.done))
+
+
+def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
+    """Add to `error` what the import has stored so far."""
+    error.facts |= _counts(job) | {"refused": job.refused, "awaiting_snapshot": list(job.awaiting_snapshot)}
+    if not as_json:
+        for stream_id, reason in job.refused.items():
+            note(one_line(f"shoal: refused stream {stream_id!r}, {reason}"))
+    error.add_note(_summary(job) + (", and one more batch may be stored" if job.in_flight else ""))
+    if job.awaiting_snapshot:
+        names = ", ".join(map(repr, job.awaiting_snapshot))
+        error.add_note(f"the aggregates of {names:.200} are wrong until the import is complete")
+    error.add_note("the import can be repeated: nothing is stored twice")
+
+
+def _counts(job: Import) -> dict[str, int]:
+    return {"stored": job.stored, "already_there": job.known, "left_out": job.left_out}
+
+
+def _summary(job: Import) -> str:
+    left_out = f", {job.left_out:,} of refused or system streams were left out" if job.left_out else ""
+    return f"{job.stored:,} events were stored, {job.known:,} were already there{left_out}"
