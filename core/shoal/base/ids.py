@@ -1,6 +1,7 @@
 """Event ids, which are generated as UUIDv7. Any UUID in canonical form is stored as 16 bytes.
 
-Increasing ids fill the pages of a B-tree index in order. That costs 0.7 kB per event, against 2.6 kB for random ids.
+Generated ids increase, so new ids share the last pages of the index on event ids. Random ids would be spread over the
+whole index, and each commit would write many more pages to the disk.
 """
 
 from __future__ import annotations
