@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from tests.support.fixtures.micropython import call, needs_micropython
+from tests.support.simulation.seeds import quick_first
 
 pytestmark = needs_micropython
 
@@ -18,10 +19,11 @@ def check(tmp_path):
     return partial(call, "flash_checks", cwd=tmp_path, heap="4m")
 
 
-def test_no_power_cut_loses_a_synced_record(check):
-    cuts = check("cut_log", ESP32, 300, 3, 50) + check("cut_log", RP2, 1500, 16, 12)
+@pytest.mark.parametrize(("syncs", "least"), quick_first([(22, 800), (50, 1500)]))
+def test_no_power_cut_loses_a_synced_record(check, syncs, least):
+    cuts = check("cut_log", ESP32, 300, 3, syncs) + check("cut_log", RP2, 1500, 16, 12)
     print(cuts, "power cuts")
-    assert cuts >= 1500
+    assert cuts >= least
 
 
 @pytest.mark.soak

@@ -15,6 +15,7 @@ from shoal_mp.log import Log
 from tests.support.fixtures.micropython import call, needs_micropython
 from tests.support.on_micropython import log_checks
 from tests.support.on_micropython.log_checks import drain, payload, restore, snapshot, take
+from tests.support.simulation.seeds import quick_first
 
 SIZES = st.lists(st.integers(1, 60) | st.sampled_from([42, 90, 1024]), max_size=5)
 STEPS = st.lists(SIZES | st.sampled_from(["take", "ack", "reopen"]), min_size=10, max_size=30)
@@ -43,8 +44,10 @@ def test_truncation_at_any_byte_keeps_the_whole_records(check):
     assert check("truncations") == 47 * 4
 
 
-def test_any_flipped_bit_costs_at_most_one_record(check):
-    assert check("bit_flips") == 8 * (46 + 46 + 24)
+@pytest.mark.parametrize("step", quick_first([7, 1]))
+def test_any_flipped_bit_costs_at_most_one_record(check, step):
+    """Flipping every seventh bit reaches each byte, and each position within a byte."""
+    assert check("bit_flips", step) == sum(len(range(0, 8 * size, step)) for size in (46, 46, 24))
 
 
 def test_the_log_follows_its_model(check):

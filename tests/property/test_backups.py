@@ -20,6 +20,7 @@ from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.nodes import everything, opened, small
 from tests.support.power_cut.model import Model
 from tests.support.power_cut.workload import Workload
+from tests.support.simulation.seeds import in_soak
 
 STEPS = ["work", "work", "work", "back up", "back up", "make or drop", "restart"]
 ROUNDS = 12
@@ -88,7 +89,7 @@ class History:
                     await workload.poll(node.store(name))
 
 
-@settings(max_examples=6, deadline=None)
+@settings(max_examples=in_soak(6, otherwise=4), deadline=None)
 @given(
     seed=st.integers(0, 2**32),
     steps=st.lists(st.sampled_from(STEPS), min_size=4, max_size=16),

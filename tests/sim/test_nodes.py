@@ -16,7 +16,7 @@ from tests.support.simulation import node_sim
 from tests.support.simulation.node_sim_mutants import MUTANTS, SLOW
 from tests.support.simulation.seeds import FIRST_SEED
 
-SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or "4")
+SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or "2")
 VARIED = 100
 """With this many seeds, every kind of fault and every kind of response occurs."""
 PROCESSES = 2

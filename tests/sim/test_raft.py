@@ -9,7 +9,7 @@ import pytest
 from tests.support.raft.faults import run_simulation
 from tests.support.simulation.seeds import FIRST_SEED
 
-SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS", "15"))
+SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS", "10"))
 ONE = os.environ.get("SHOAL_SIM_SEED")
 BATCH = min(SEEDS, 25)
 

@@ -24,6 +24,7 @@ from tests.support.fixtures.nodes import (
     small,
     submit,
 )
+from tests.support.simulation.seeds import quick_first
 
 
 @pytest.fixture(autouse=True)
@@ -274,13 +275,14 @@ async def test_verify_finds_a_changed_catalogue_and_startup_repairs_it(tmp_path)
         assert "rebuilt from the journal" in node.notes[0]
 
 
-async def test_verify_finds_flipped_bits_of_the_file_itself(tmp_path):
+@pytest.mark.parametrize("step", quick_first([6_007, 2_003]))
+async def test_verify_finds_flipped_bits_of_the_file_itself(tmp_path, step):
     """Verification always terminates, and it accepts a file only if the stored data is unchanged."""
     live = await filled(tmp_path)
     path = database(tmp_path)
     whole = path.read_bytes()
     missed = []
-    for at in range(61, len(whole), 2_003):
+    for at in range(61, len(whole), step):
         damaged = bytearray(whole)
         damaged[at] ^= 0x41
         path.write_bytes(damaged)

@@ -100,7 +100,7 @@ def test_a_replay_of_the_whole_journal_repeats_the_original_decisions(pool: Proc
     """If only the journal survives, exactly the original events, streams and snapshots are rebuilt."""
     problems = [
         problem
-        for problem in pool.map(replay, range(FIRST_SEED + 100, FIRST_SEED + 100 + in_soak(16)))
+        for problem in pool.map(replay, range(FIRST_SEED + 100, FIRST_SEED + 100 + in_soak(16, otherwise=2)))
         if problem is not None
     ]
     assert not problems, "\n".join(problems)

@@ -83,11 +83,11 @@ def truncations():
     return cases
 
 
-def bit_flips():
+def bit_flips(step):
     log_id, image = _six_records()
     cases = 0
     for name, original in image.items():
-        for bit in range(8 * len(original)):
+        for bit in range(0, 8 * len(original), step):
             data = bytearray(original)
             data[bit // 8] ^= 1 << bit % 8
             restore(image, [(name, data)])

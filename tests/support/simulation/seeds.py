@@ -11,9 +11,9 @@ import pytest
 FIRST_SEED: Final = int(os.environ.get("SHOAL_TEST_SEED", "0"))
 
 
-def in_soak(count: int) -> int:
-    """Returns `count` in a round of `make soak`, and a quarter of it in `make test`."""
-    return count if "SHOAL_TEST_SEED" in os.environ else count // 4
+def in_soak(count: int, *, otherwise: int | None = None) -> int:
+    """Returns `count` in a round of `make soak`. In `make test`, returns `otherwise` or a quarter of `count`."""
+    return count if "SHOAL_TEST_SEED" in os.environ else otherwise or count // 4
 
 
 def quick_first(values: Iterable[Any]) -> list[Any]:

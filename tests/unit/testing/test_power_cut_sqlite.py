@@ -14,6 +14,7 @@ import pytest
 
 from shoal.testing import PowerCutDisk, disk_state, images, power_cut_vfs, scratch_root
 from shoal.testing.power_cut_images import Image
+from tests.support.simulation.seeds import quick_first
 
 
 @pytest.fixture
@@ -78,8 +79,9 @@ def classify_many(scratch: Path, synchronous: str, count: int = 500) -> Counter[
     return Counter(classify(image) for image in images(disk.log, scratch / "image", count, seed=1))
 
 
-def test_sqlite_in_wal_mode_with_full_synchronous_loses_nothing(scratch: Path) -> None:
-    assert set(classify_many(scratch, "full", 1500)) == {"ok"}
+@pytest.mark.parametrize("count", quick_first([500, 1500]))
+def test_sqlite_in_wal_mode_with_full_synchronous_loses_nothing(scratch: Path, count: int) -> None:
+    assert set(classify_many(scratch, "full", count)) == {"ok"}
 
 
 def test_sqlite_with_normal_synchronous_loses_commits_but_is_never_corrupt(scratch: Path) -> None:
