@@ -15,6 +15,8 @@ import pytest
 
 import shoal
 from shoal.client import RemoteStore
+from shoal.errors import LeaseExpired
+from shoal.model.delivery.lease_tokens import read_lease
 from shoal.testing.history import History
 from shoal.testing.history_checks import check
 from shoal_host.bench.scenarios.cluster.outage_clients import silence
@@ -50,6 +52,8 @@ class Seen:
     """When each append was acknowledged, by `time.monotonic`."""
     delivered: dict[int, str] = field(default_factory=dict)
     """Streams by position, in the order in which events were pushed for the first time."""
+    owed: set[int] = field(default_factory=set)
+    """The positions of the events whose acks were refused, and that have not been delivered again yet."""
 
     def out_of_order(self) -> list[str]:
         """Events that came after a later one of their stream."""
@@ -78,9 +82,15 @@ async def consume(urls: Sequence[str], seen: Seen) -> None:
         store = await stack.enter_async_context(shoal.connect(*urls))
         pushed = store.subscriptions.subscribe("all", None, PUSHED, ordered=True)
         subscription = await stack.enter_async_context(pushed)
-        async for event in subscription:
-            seen.delivered.setdefault(event.position, event.stream_id)
-            await subscription.ack(event)
+        while True:
+            try:
+                event = await anext(subscription)
+                seen.delivered.setdefault(event.position, event.stream_id)
+                seen.owed.discard(event.position)
+                await subscription.ack(event)
+            except LeaseExpired as error:
+                # A new leader refuses the leases of the earlier one for events that it has leased itself.
+                seen.owed.update(read_lease(lease).position for lease in error.facts["leases"])
 
 
 @asynccontextmanager
@@ -161,3 +171,4 @@ async def test_a_rolling_update_and_its_rollback_lose_nothing(
     assert outcome.violations == []
     assert len(outcome.seen.delivered) == outcome.events
     assert outcome.seen.out_of_order() == []
+    assert outcome.seen.owed == set()

@@ -6,7 +6,6 @@ import ast
 import asyncio
 import logging
 import timeit
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -43,10 +42,9 @@ def raising(kind: type[BaseException]) -> telemetry.Handler:
 
 
 @pytest.fixture(autouse=True)
-def _nothing_stays_attached() -> Iterator[None]:
-    yield
-    for handler_id in telemetry._ids():
-        telemetry.detach(handler_id)
+def _no_other_handlers(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the handlers of other tests. The servers of the contract tests keep theirs until the session ends."""
+    monkeypatch.setattr(telemetry, "_attached", {})
 
 
 class TestHandlers:

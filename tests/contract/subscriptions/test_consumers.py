@@ -65,7 +65,7 @@ async def test_a_stream_is_assigned_to_one_consumer_at_a_time(store):
     found: dict[str, list[int]] = {}
     async with asyncio.timeout(20):
         while sum(map(len, found.values())) < 60:
-            batches = {name: await store.subscriptions.pull("sub", 7, 1_000, name) for name in ("one", "two")}
+            batches = {name: await store.subscriptions.pull("sub", 7, 50, name) for name in ("one", "two")}
             for name, events in batches.items():
                 held[name] = {event.stream_id for event in events}
                 for event in events:

@@ -90,13 +90,13 @@ async def test_a_nack_repeated_counts_once(store):
 
 
 async def test_an_extended_event_stays_with_its_consumer(store):
-    await prepared(store, 2, ack_timeout_ms=300, strategy="round_robin")
+    await prepared(store, 2, ack_timeout_ms=900, strategy="round_robin")
     (mine,) = await pull(store, 1, "one")
     others = await pull(store, 1, "two")
     assert await store.subscriptions.ack_leases("sub", leases(others)) == 0
-    for _ in range(8):
+    for _ in range(12):
         assert await store.subscriptions.extend("sub", [mine.lease]) == 0
-        assert await store.subscriptions.pull("sub", 1, 60, "two") == []
+        assert await store.subscriptions.pull("sub", 1, 100, "two") == []
     assert await store.subscriptions.ack_leases("sub", [mine.lease]) == 2
     assert await store.subscriptions.extend("sub", [mine.lease]) == 2
 

@@ -144,8 +144,12 @@ async def test_the_first_token_enables_authentication_and_a_revocation_takes_eff
 
 
 @pytest.mark.parametrize("flowing", [False, True])
-async def test_a_tail_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowing: bool) -> None:
+async def test_a_tail_ends_soon_after_its_token_is_revoked(
+    tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The tail ends long before its next heartbeat, whether or not events are flowing."""
+    soon_s = 2 * auth.WATCH_S + auth.FRESH_S
+    monkeypatch.setattr(auth, "WATCH_S", 0.05)  # The rest of `soon_s` is a margin for a busy machine.
     admin, text = await add(tmp_path, "admin"), await add(tmp_path, "read")
     async with running_node(tmp_path, {"http.heartbeat_ms": 600_000}) as node:
         headers = bearer(text) | {"Accept": "text/event-stream"}
@@ -158,7 +162,7 @@ async def test_a_tail_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowi
                 await node.append("a", 1, headers=bearer(admin))
                 assert time.monotonic() - began < 5
             await asyncio.wait_for(ended, 5)
-            assert time.monotonic() - began < 2 * auth.WATCH_S + auth.FRESH_S
+            assert time.monotonic() - began < soon_s
 
 
 async def test_a_damaged_token_file_denies_access(tmp_path: Path) -> None:

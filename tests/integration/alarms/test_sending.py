@@ -259,9 +259,9 @@ async def test_a_login_at_a_server_without_authentication_is_explained():
 
 
 async def test_a_slow_confirmation_is_awaited_except_in_a_test(monkeypatch):
-    monkeypatch.setattr(attempt, "TIMEOUT_S", 0.15)
+    monkeypatch.setattr(attempt, "TIMEOUT_S", 0.6)
     async with mail_server() as inbox:
-        inbox.delay_s, url = 0.4, URLS[2].format(inbox.port)
+        inbox.delay_s, url = 1.4, URLS[2].format(inbox.port)
         outcome, tested = await asyncio.gather(deliver(url, NOTE, frozenset()), send(url, NOTE))
     assert outcome.status == "delivered"
     assert "in time" in tested
@@ -310,7 +310,7 @@ async def mqtt_packet(reader):
 
 @pytest.mark.parametrize("refusal", [b"\x20\x02\0\x01", b"\x20\x03\0\x84\0", b"\x20\x02\0\x02", b"", None])
 async def test_a_broker_without_mqtt_5_gets_the_message_with_3_1_1(refusal, monkeypatch):
-    monkeypatch.setattr(attempt, "TIMEOUT_S", 0.3 if refusal is None else 10)
+    monkeypatch.setattr(attempt, "TIMEOUT_S", 1 if refusal is None else 10)
     versions = []
 
     async def serve(reader, writer):

@@ -114,7 +114,7 @@ async def test_an_http_port_given_as_a_peer_address_is_reported_with_the_right_p
         f"{http} is an HTTP port, for clients. The node's port for other nodes is {peer[10:]}: write {peer}"
     )
     await until(lambda: expected in str(cluster.up["n2"].node.obstacle()))
-    monkeypatch.setattr(members, "DISCOVERY_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(members, "DISCOVERY_TIMEOUT_S", 1.5)
     await cluster.ready("n1")
     joining = await first.http.call("POST", "/v1/cluster/join", {"address": http})
     assert (joining.status, joining.json["detail"]) == (404, expected)

@@ -38,7 +38,10 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
 
     node = cluster.up["n2"].node
     node._use_identity(new)  # Like KeyWatch, this closes no connection.
-    await until(lambda: known() == new.key_hash)
+    # The old key is valid until the change is committed, and an election can discard a change that is not.
+    logs = [member.node._driver.core.log for member in cluster.up.values()]
+    await until(lambda: all(is_retired(log.committed_configuration, old.key_hash) for log in logs))
+    assert known() == new.key_hash
     await until(lambda: all(member.node.is_alive("n2") for member in cluster.up.values()))
     node._use_identity(old)
     for link in [link for member in cluster.up.values() for link in member.node.transport._links]:

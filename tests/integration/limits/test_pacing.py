@@ -170,11 +170,14 @@ async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(
 
 
 async def longest_block(work: asyncio.Task[Any]) -> float:
-    """The longest time, in seconds, for which the event loop was blocked while `work` ran."""
-    worst, last = 0.0, time.perf_counter()
+    """The longest time for which the event loop was blocked while `work` ran.
+
+    It is measured in CPU seconds, so that the time during which other processes ran does not count.
+    """
+    worst, last = 0.0, time.process_time()
     while not work.done():
         await asyncio.sleep(0)
-        now = time.perf_counter()
+        now = time.process_time()
         worst, last = max(worst, now - last), now
     return worst
 
@@ -199,11 +202,11 @@ async def test_a_large_body_does_not_block_the_event_loop(
     raw = cbor2.dumps(body)
     async with running_node(tmp_path, {"storage.segment_bytes": 16 * 1024 * 1024}) as node:
         await node.append("s", 1)
-        began = time.perf_counter()
+        began = time.process_time()
         call = asyncio.create_task(send(node, method, path, raw, "application/cbor"))
         worst = await longest_block(call)
         assert (await call).status in {201, 204}, await call
-        assert worst < (time.perf_counter() - began) / 2
+        assert worst < (time.process_time() - began) / 2
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextlib import contextmanager
 
 import pytest
 from msgspec import structs
@@ -27,6 +28,7 @@ from shoal.types import (
     StreamWrite,
 )
 from tests.support.fixtures.nodes import commit, events, inline, opened, run, settle, small
+from tests.support.waiting import until
 
 
 class Gauge:
@@ -49,10 +51,7 @@ class Gauge:
 async def most_at_once(store, count: int, expected: int) -> int:
     gauge = Gauge()
     reads = [asyncio.ensure_future(store._context.reader.run(gauge)) for _ in range(count)]
-    for _ in range(500):
-        if gauge.now >= expected:
-            break
-        await asyncio.sleep(0.002)
+    await until(lambda: gauge.now >= expected, poll_s=0.002)
     await asyncio.sleep(0.02)
     gauge.resume.set()
     await asyncio.gather(*reads)
@@ -106,13 +105,23 @@ async def test_writer_pool_size_is_the_number_of_write_queues(tmp_path):
 SLOW = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c LIMIT 1000000000) SELECT count(*) FROM c"
 
 
+@contextmanager
+def without_short_timeout(store):
+    """Suspend the store's timeout for calls that must succeed, because a busy machine can delay any call."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(store._context, "timeout_ms", 60_000)
+        patch.setattr(store._context.reader, "_timeout_ms", 60_000)
+        yield
+
+
 async def test_a_read_past_the_stores_timeout_is_interrupted_and_the_connection_stays_usable(tmp_path):
     stores = (StoreConfig("quick", timeout_ms=30), StoreConfig("patient", timeout_ms=60_000))
     async with opened(small(tmp_path, *stores)) as node:
         reader = node.store("quick")._context.reader
         with pytest.raises(Timeout, match="ask for less"):
             await reader.run(lambda connection: connection.execute(SLOW).fetchall())
-        assert await node.store("quick").streams.list_streams() == []
+        with without_short_timeout(node.store("quick")):
+            assert await node.store("quick").streams.list_streams() == []
         slow = asyncio.ensure_future(
             node.store("patient")._context.reader.run(lambda connection: connection.execute(SLOW).fetchall())
         )
@@ -126,12 +135,14 @@ async def test_a_read_past_the_stores_timeout_is_interrupted_and_the_connection_
 async def test_a_read_on_the_writers_connection_times_out_and_keeps_uncommitted_writes(tmp_path):
     async with opened(small(tmp_path, StoreConfig("main", timeout_ms=100))) as node:
         store = node.store("main")
-        await store.streams.append("s", NO_STREAM, events(3))
+        with without_short_timeout(store):
+            await store.streams.append("s", NO_STREAM, events(3))
         with pytest.raises(Timeout, match="ask for less"):
             await store._context.read_applied(lambda connection: connection.execute(SLOW).fetchall())
-        await store.streams.append("s", 2, events(2))
-        await commit(node)
-        assert (await store._context.reader.run(queries.head, "s")).version == 4
+        with without_short_timeout(store):
+            await store.streams.append("s", 2, events(2))
+            await commit(node)
+            assert (await store._context.reader.run(queries.head, "s")).version == 4
 
 
 async def test_a_read_times_out_on_schedule_while_the_writer_is_busy(tmp_path):
@@ -173,7 +184,8 @@ async def test_a_read_that_times_out_while_queued_never_runs(tmp_path):
             await first
         await commit(node)
         assert ran == []
-        assert await node.store("main").streams.list_streams() == []
+        with without_short_timeout(node.store("main")):
+            assert await node.store("main").streams.list_streams() == []
 
 
 async def test_the_timeout_of_a_store_applies_to_its_appends(tmp_path):
@@ -194,7 +206,8 @@ async def test_the_timeout_of_a_store_applies_to_its_appends(tmp_path):
         assert not asked[1].done()
         block.set()
         assert await asked[1] == 0
-        assert await node.store("quick").streams.get_version("s") == 0
+        with without_short_timeout(node.store("quick")):
+            assert await node.store("quick").streams.get_version("s") == 0
 
 
 async def test_a_stores_own_directory_holds_its_file(tmp_path):

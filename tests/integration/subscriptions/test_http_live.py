@@ -224,7 +224,11 @@ async def test_a_server_that_closes_ends_a_push_cleanly(served: Served) -> None:
 
 
 @pytest.mark.parametrize("flowing", [False, True])
-async def test_a_push_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowing: bool) -> None:
+async def test_a_push_ends_soon_after_its_token_is_revoked(
+    tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    soon_s = 2 * auth.WATCH_S + auth.FRESH_S
+    monkeypatch.setattr(auth, "WATCH_S", 0.05)  # The rest of `soon_s` is a margin for a busy machine.
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
     async with subscription_node(tmp_path, {"http.heartbeat_ms": 600_000}) as served:
@@ -237,7 +241,7 @@ async def test_a_push_ends_soon_after_its_token_is_revoked(tmp_path: Path, flowi
                 await asyncio.sleep(0.01)
                 assert time.monotonic() - began < 5
             await asyncio.wait_for(ended, 5)
-            assert time.monotonic() - began < 2 * auth.WATCH_S + auth.FRESH_S
+            assert time.monotonic() - began < soon_s
         await asyncio.wait_for(served.subscriptions.lost.wait(), 5)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import signal
 import sqlite3
 import subprocess
@@ -14,6 +13,7 @@ import psutil
 import pytest
 
 from tests.support.fixtures.cli import run
+from tests.support.waiting import until
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 TIMEOUT_S = 60
@@ -42,13 +42,14 @@ def test_a_statement_that_is_not_a_query_is_refused_and_creates_no_file(
     assert not other.exists()
 
 
-def test_ctrl_c_ends_an_endless_query(data_dir: Path) -> None:
+async def test_ctrl_c_ends_an_endless_query(data_dir: Path) -> None:
     command = (sys.executable, "-m", "shoal_host.cli", "db", "query", ENDLESS, "--data-dir", str(data_dir))
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:  # noqa: ASYNC220 - the loop only polls
         try:
             child = psutil.Process(process.pid)
-            while child.cpu_times().user < 1.5 and process.poll() is None:  # wait until the query is running
-                os.sched_yield()
+            await until(lambda: any(file.path.endswith(".db") for file in child.open_files()), poll_s=0.01)
+            opened_s = child.cpu_times().user
+            await until(lambda: child.cpu_times().user > opened_s + 0.1, poll_s=0.01)  # The query is running.
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=TIMEOUT_S)
         finally:

@@ -17,6 +17,7 @@ from shoal_host.lab.recorder import OperationRecord
 from shoal_host.lab.workload import Workload
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.lab import CountingRecorder, LyingStore, StubNode
+from tests.support.waiting import until
 
 TIMEOUT_S = 60
 
@@ -26,13 +27,14 @@ def operations(recorder):
 
 
 @asynccontextmanager
-async def run_workload(path, count, *urls, clients=4):
-    """Run `count` operations against `urls`, and yield the nodes and the recorded operations."""
+async def run_workload(path, count, *urls, clients=4, wanted=bool):
+    """Run `count` operations against `urls`, and more until `wanted` accepts them. Yield the nodes and operations."""
     async with aiohttp.ClientSession() as session:
         nodes = [StubNode(url, session, f"n{number}") for number, url in enumerate(urls, 1)]
         with CountingRecorder(path, count) as recorder:
             async with Workload(clients, 1, nodes, recorder) as workload:
                 await asyncio.wait_for(recorder.enough.wait(), TIMEOUT_S)
+                await until(lambda: wanted(operations(recorder)), poll_s=0.01)
                 workload.check()
         yield nodes, operations(recorder)
 
@@ -82,10 +84,8 @@ async def test_an_append_without_a_response_is_unknown_and_may_be_retried(tmp_pa
         await proxy.start()
         dropping = asyncio.create_task(drop_repeatedly(proxy))
         try:
-            async with run_workload(tmp_path / "h", 150, f"http://{proxy.address}", node.url) as (
-                nodes,
-                done,
-            ):
+            urls = f"http://{proxy.address}", node.url
+            async with run_workload(tmp_path / "h", 150, *urls, wanted=has_retry) as (nodes, done):
                 dropping.cancel()
                 final, _ = await read_final(nodes)
         finally:
@@ -93,9 +93,15 @@ async def test_an_append_without_a_response_is_unknown_and_may_be_retried(tmp_pa
     unknown = [op for op in done if op.outcome == "unknown" and op.kind == "append"]
     assert unknown
     assert all(op.completed_us is None and op.error == "no-answer" for op in unknown)
-    sent = [event.event_id for op in done if op.kind == "append" for event in op.events]
-    assert len(sent) > len(set(sent))
+    assert has_retry(done)
     assert check(History(done, final)) == []
+
+
+def has_retry(done) -> bool:
+    """Whether an append had an unknown outcome, and an event was sent twice."""
+    appends = [op for op in done if op.kind == "append"]
+    sent = [event.event_id for op in appends for event in op.events]
+    return any(op.outcome == "unknown" for op in appends) and len(sent) > len(set(sent))
 
 
 async def drop_repeatedly(proxy) -> None:
