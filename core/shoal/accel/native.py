@@ -6,6 +6,7 @@ import importlib
 import importlib.util
 import os
 import sys
+from functools import cache
 from types import ModuleType
 from typing import Final, Literal
 
@@ -53,7 +54,7 @@ def name(native: bool) -> Implementation:  # noqa: FBT001 - the only argument
 
 
 def implementations() -> dict[str, Implementation]:
-    """The implementation of each module. It reads the disk, but imports no heavy library.
+    """The implementation of each module. It imports no heavy library.
 
     A heavy library counts as native if it is installed, unless importing it has already failed.
     """
@@ -63,4 +64,9 @@ def implementations() -> dict[str, Implementation]:
 
 def _usable(library: str) -> bool:
     failed = any(found is None and module.split(".")[0] == library for module, found in [*_imported.items()])
-    return not _PURE and not failed and importlib.util.find_spec(library) is not None
+    return not _PURE and not failed and _installed(library)
+
+
+@cache
+def _installed(library: str) -> bool:
+    return importlib.util.find_spec(library) is not None

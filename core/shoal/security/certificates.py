@@ -29,6 +29,8 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from shoal.accel.crypto import verify_ed25519
+
 _FROM: Final = datetime(2020, 1, 1, tzinfo=UTC)
 _UNTIL: Final = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 _ID: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
@@ -198,10 +200,8 @@ def check_vouched(root: bytes, statement: bytes, signature: bytes) -> None:
     key = _certificate(root).public_key()
     if not isinstance(key, Ed25519PublicKey):
         raise CertificateError("the public key is not Ed25519")
-    try:
-        key.verify(signature, _STATEMENT + statement)
-    except InvalidSignature:
-        raise CertificateError("the authority's key has not signed this message") from None
+    if not verify_ed25519(_STATEMENT + statement, signature, key.public_bytes_raw()):
+        raise CertificateError("the authority's key has not signed this message")
 
 
 def _roots(ca_pem: bytes) -> list[x509.Certificate]:

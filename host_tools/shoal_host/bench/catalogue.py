@@ -7,6 +7,7 @@ from typing import Final
 
 from shoal_host.bench.harness.bench import Scenario
 from shoal_host.bench.scenarios import (
+    acceleration,
     acks,
     backup,
     footprint,
@@ -59,6 +60,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("cluster-hung-disk", "three nodes: the leader's disk hangs for 10 s", disks.hung),
         Scenario("backup", "backups, and appends during them", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
+        Scenario("accel", "the native and the pure versions of shoal.accel", acceleration.modules),
+        Scenario("aggregate", "the aggregate of a long stream over HTTP", acceleration.long_aggregate),
         Scenario(
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows
         ),

@@ -6,7 +6,6 @@ from time import process_time
 
 import pytest
 
-from shoal.accel import filter as accel_filter
 from shoal.accel.filter import (
     count_matches,
     filter_by_prefix,
@@ -106,7 +105,3 @@ def test_an_invalid_regex_matches_nothing() -> None:
 def test_a_wildcard_without_stars_is_a_plain_expression() -> None:
     assert wildcard_to_regex("a.b?") == r"a\.b."
     assert wildcard_to_regex("orders-*") == r"orders\-.*"
-
-
-def test_the_implementation_is_reported_as_python() -> None:
-    assert (accel_filter.is_native(), accel_filter.implementation()) == (False, "python")

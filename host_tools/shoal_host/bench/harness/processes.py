@@ -6,7 +6,7 @@ import asyncio
 import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import wraps
 from importlib.util import find_spec
@@ -54,11 +54,15 @@ def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
     return job
 
 
-async def call(kind: type[T], function: Callable[..., Any], *arguments: Any) -> T:
+async def call(
+    kind: type[T], function: Callable[..., Any], *arguments: Any, environ: Mapping[str, str] | None = None
+) -> T:
     """Run a module-level function in a new process, and decode its JSON result as `kind`. Raises JobFailed."""
     text = msgspec.json.encode(arguments).decode()
     module, name = function.__module__, function.__name__
-    process = await spawn(sys.executable, "-m", "shoal_host.bench.job", module, name, text, stdout=PIPE)
+    process = await spawn(
+        sys.executable, "-m", "shoal_host.bench.job", module, name, text, stdout=PIPE, env=environ
+    )
     async with _stopping(process):
         out, err = await process.communicate()
     if process.returncode != 0:

@@ -126,7 +126,7 @@ def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIden
 
 
 async def _check_node(client: ClusterClient, url: str) -> list[Row]:
-    """Check a node's address, token, disk, clock and readiness."""
+    """Check a node's address, token, disk, clock, readiness and native libraries."""
     try:
         await client.get(url, "/livez")
         rows: list[Row] = [(f"address {url}", "ok", "it responds", "")]
@@ -144,13 +144,34 @@ async def _check_node(client: ClusterClient, url: str) -> list[Row]:
     if what_and_todo := health.get("conflict"):
         what, _, todo = what_and_todo.partition(". ")
         rows.append(("identity", "FAILS", what, todo))
+    for problem in health.get("problems", ()):
+        what, _, todo = problem.partition(". ")
+        rows.append(("health", "warning", what, todo))
     rows += await _clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
         await client.get(url, "/readyz")
         rows.append(("ready", "ok", "it accepts requests", ""))
     except ShoalError as error:
         rows.append(("ready", "FAILS", str(error), "follow the advice in that message"))
-    return rows
+    try:
+        info = msgspec.json.decode((await client.get(url, "/v1/info")).body)
+    except ShoalError as error:
+        return [*rows, ("acceleration", "warning", str(error), advice(error) or "see the log of that node")]
+    return [*rows, acceleration(info)]
+
+
+def acceleration(info: dict[str, Any]) -> Row:
+    """Say which modules of `shoal.accel` are native on a node. The pure versions are slower, but correct."""
+    if "acceleration" not in info:
+        return ("acceleration", "ok", "this release does not report it", "")
+    modules: dict[str, list[str]] = {}
+    for module, implementation in info["acceleration"].items():
+        modules.setdefault(implementation, []).append(module)
+    seen = "; ".join(
+        f"{implementation}: {', '.join(names)}" for implementation, names in sorted(modules.items())
+    )
+    todo = "for more speed, install the C extension and leave SHOAL_PURE unset: see docs/acceleration.md"
+    return ("acceleration", "ok", seen, todo if "python" in modules else "")
 
 
 def _disk(health: dict[str, Any]) -> Row:

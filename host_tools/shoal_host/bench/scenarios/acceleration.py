@@ -1,0 +1,156 @@
+"""Compares each module of `shoal.accel` with its pure version, and measures the aggregate of a long stream."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+import shoal
+from shoal.accel import native
+from shoal.types import ANY_VERSION, NewEvent
+from shoal_host.bench.harness.bench import PHASES, Bench
+from shoal_host.bench.harness.processes import call, shoald
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
+from shoal_host.bench.harness.workload import new_events, payload_json
+from shoal_host.bench.scenarios.footprint import resident_bytes
+from shoal_host.local.cluster_layout import free_port
+
+_ITEMS: Final = 10_000
+_STREAM: Final = "meter"
+_FASTER: Final = 5
+_PURE: Final = {native.PURE_VARIABLE: "1"}
+_Timings = dict[str, tuple[str, bool, float]]
+"""For each row: what was measured, whether the code was native, and the CPU seconds of one call."""
+
+
+async def modules(bench: Bench) -> list[Row]:
+    """Time the same calls in processes with and without SHOAL_PURE, alternately."""
+    phases = [
+        [
+            await call(_Timings, time_calls, bench.sizes.probe_s, environ=os.environ | variables)
+            for variables in ({native.PURE_VARIABLE: ""}, _PURE)
+        ]
+        for _ in range(PHASES)
+    ]
+    rows = []
+    for name, (what, is_native, _) in phases[0][0].items():
+        if not is_native:
+            rows.append(Row(name, what, problem="its native library is missing: see docs/acceleration.md"))
+            continue
+        fast, pure = (Spread.of(phase[side][name][2] * 1e6 for phase in phases) for side in (0, 1))
+        ratio = Ratio(fast.median / pure.median, "the pure version", pure.median)
+        target = at_least(f"{_FASTER}x as fast as that", 1 / ratio.value, _FASTER)
+        rows.append(Row(name, what, "us", fast, ratio, (target,)))
+    return rows
+
+
+def time_calls(seconds: float) -> _Timings:
+    """Repeat each call for `seconds` of CPU time. Runs in a child process."""
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+    from shoal.accel import aggregate, archive, crypto, filter, graph, hash  # noqa: A004 - the modules' names
+
+    lines = b"\n".join(map(payload_json, range(1_000)))
+    frame, message, key = archive.compress_lz4(lines), lines[:200], Ed25519PrivateKey.generate()
+    signed = (message, key.sign(message), key.public_key().public_bytes_raw())
+    events = [{"data": _fields(number)} for number in range(_ITEMS)]
+    ids = [f"board-{number}-{('temperature', 'door', 'power')[number % 3]}" for number in range(_ITEMS)]
+    edges = [(ids[number // 3], ids[number]) for number in range(1, _ITEMS)]
+    many, size = f"{_ITEMS:,}", f"{len(lines) // 1000} kB of events"
+    calls: dict[str, tuple[str, Any, Callable[[], object]]] = {
+        "ed25519": ("verify an Ed25519 signature", crypto, lambda: crypto.verify_ed25519(*signed)),
+        "lz4-compress": (f"compress {size} with LZ4", archive, lambda: archive.compress_lz4(lines)),
+        "lz4-decompress": (f"decompress {size} from LZ4", archive, lambda: archive.decompress_lz4(frame)),
+        "xxh3": ("XXH3 of 200 bytes", hash, lambda: hash.xxhash3(message)),
+        "fold": (f"fold {many} events of four fields", aggregate, lambda: aggregate.aggregate_events(events)),
+        "wildcard": (
+            f"a wildcard over {many} ids",
+            filter,
+            lambda: filter.filter_by_wildcard(ids, "board-*-door"),
+        ),
+        "topo-sort": (f"sort a graph of {many} events", graph, lambda: graph.topo_sort(ids, edges)),
+    }
+    return {
+        f"accel-{name}": (what, module.is_native(), _cpu_s(work, seconds))
+        for name, (what, module, work) in calls.items()
+    }
+
+
+def _cpu_s(work: Callable[[], object], seconds: float) -> float:
+    work()
+    rounds, took_s = 1, 0.0
+    # The clock is read once for all rounds, because reading it takes longer than the shortest call.
+    while took_s < seconds / 2:
+        rounds, began = 2 * rounds, time.process_time()
+        for _ in range(rounds):
+            work()
+        took_s = time.process_time() - began
+    return took_s / rounds
+
+
+def _fields(number: int) -> dict[str, Any]:
+    return {
+        "count": {"$sum": 1},
+        "kwh": {"$sum": number % 8 / 4},
+        "celsius": 20 + number % 64 / 8,
+        "state": "on",
+    }
+
+
+async def long_aggregate(bench: Bench) -> list[Row]:
+    """Aggregate one long stream over HTTP, first alone and then while a writer appends to another stream."""
+    directory, events, port = bench.fresh("aggregate"), bench.sizes.large_events, free_port()
+    data_dir, took_s, appends_s = directory / "data", list[float](), list[float]()
+    await call(type(None), fill_meter, str(data_dir), events)
+    plain_us = await call(float, fold_pages, str(data_dir), max(1, events // 10), environ=os.environ | _PURE)
+    async with (
+        shoald(data_dir, port) as pid,
+        shoal.connect(f"http://127.0.0.1:{port}", timeout_ms=600_000) as store,
+    ):
+        await store.aggregate(_STREAM, at=events // 10)
+        tenth_bytes = resident_bytes(pid, "VmHWM")
+        for _ in range(PHASES):
+            began = time.perf_counter()
+            if (counted := (await store.aggregate(_STREAM)).state["count"]) != events:
+                raise RuntimeError(f"the aggregate counted {counted} events out of {events}")
+            took_s.append(time.perf_counter() - began)
+        grown_mb = (resident_bytes(pid, "VmHWM") - tenth_bytes) / 1e6
+        folding = asyncio.ensure_future(store.aggregate(_STREAM))
+        while not folding.done():
+            began = time.perf_counter()
+            await store.streams.append("other", ANY_VERSION, new_events(0, 1))
+            appends_s.append(time.perf_counter() - began)
+        await folding
+    bench.done_with(directory)
+    each_us, p99_ms = Spread.of(s * 1e6 / events for s in took_s), percentile(appends_s, 99) * 1000
+    targets = (
+        at_least(f"{_FASTER}x as fast as that", plain_us / each_us.median, _FASTER),
+        at_most("20 MB more than for a tenth of the events", grown_mb, 20),
+        at_most("p99 of an append meanwhile 50 ms", p99_ms, 50),
+    )
+    ratio = Ratio(each_us.median / plain_us, "reading pages and folding in Python", plain_us)
+    what = f"aggregate {events:,} events of four fields over HTTP, per event"
+    return [Row("aggregate", what, "us", each_us, ratio, targets, {"seconds": Spread.of(took_s)})]
+
+
+async def fill_meter(directory: str, events: int) -> None:
+    """Fill the stream with events of four fields. Runs in a child process."""
+    async with shoal.open(data_dir=Path(directory)) as store:
+        for start in range(0, events, 1_000):
+            batch = [NewEvent("measured", _fields(n)) for n in range(start, min(start + 1_000, events))]
+            await store.streams.append(_STREAM, ANY_VERSION, batch)
+
+
+async def fold_pages(directory: str, events: int) -> float:
+    """Return the microseconds per event of reading whole events and folding them. Runs in a child process."""
+    from shoal.aggregator import foldl
+
+    async with shoal.open(data_dir=Path(directory)) as store:
+        began, state = time.perf_counter(), dict[str, Any]()
+        for start in range(0, events, 1_000):
+            state = foldl(await store.streams.read(_STREAM, start, min(1_000, events - start)), state)
+        return (time.perf_counter() - began) * 1e6 / events
