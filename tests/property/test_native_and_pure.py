@@ -84,7 +84,7 @@ def test_points_with_a_component_of_small_order_get_the_same_verdict() -> None:
     verdicts = {
         both(crypto.verify_ed25519, message, sign(message, 5, 0, key, encoded(point)), key)
         for point in TORSION
-        for message in (b"a", b"b", b"c")
+        for message in (b"d", b"e", b"f")
     }
     assert verdicts == {True, False}
 
