@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from decimal import MAX_EMAX, MIN_EMIN, Context, Decimal, Inexact, InvalidOperation
 from math import isfinite
 from typing import Any, Final
@@ -15,6 +16,7 @@ SUM_DIGITS: Final = 700
 """The digit limit of an exact sum. Any two floats fit, but 1 + 1e-999999999, with a billion digits, does not."""
 
 _SUMS: Final = Context(SUM_DIGITS, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[Inexact, InvalidOperation])
+_SPACES: Final = b" \t\r\n"
 _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789.E", b"0000000000e")
 
 
@@ -26,9 +28,14 @@ def _perhaps_rounded(raw: bytes) -> bool:
 
 def exact_value(raw: bytes, content_type: str | None) -> Any:
     """Decode like `shoal.types.decode_payload`, but return numbers that a double would round as Decimal."""
-    if content_type in {None, JSON} and _perhaps_rounded(raw):
-        return _decode_exactly(raw)
-    return decode_payload(raw, content_type)
+    if content_type not in {None, JSON} or not _perhaps_rounded(raw):
+        return decode_payload(raw, content_type)
+    # Most long numbers were printed from doubles. If encoding them gives the same text again, no digit was lost.
+    with suppress(msgspec.ValidationError):  # a number is beyond the range of doubles
+        value = decode_payload(raw, content_type)
+        if msgspec.json.encode(value).translate(None, _SPACES) == bytes(raw).translate(None, _SPACES):
+            return value
+    return _decode_exactly(raw)
 
 
 def read_number(text: str) -> float | Decimal:
@@ -55,10 +62,18 @@ def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> in
     """Add two numbers in decimal arithmetic, so that 0.1 + 0.2 is 0.3. Raises InvalidRequest naming `field`."""
     if isinstance(left, int) and isinstance(right, int):
         return left + right
+    if type(left) is float and type(right) is float and abs(left) + abs(right) < 1e9:
+        # A fast path for numbers with up to six decimal places. Doubles hold their 15 digits without loss.
+        a, b = round(left * 1e6), round(right * 1e6)
+        if a + b and a / 1e6 == left and b / 1e6 == right:  # an int would lose the sign of a zero
+            return (a + b) / 1e6
     try:
         total = _SUMS.add(_written(left), _written(right))
+        number = float(total)
+        if isfinite(number):
+            return number if Decimal(repr(number)) == total else total
         # JSON parsers accept a number beyond the range of floats only if it is an integer.
-        return as_double(total) if isfinite(total) else int(_SUMS.to_integral_exact(total))
+        return int(_SUMS.to_integral_exact(total))
     except Inexact:
         raise InvalidRequest(
             f"the exact sum of the field {field!r:.80} is too large or has more than {SUM_DIGITS} digits: "

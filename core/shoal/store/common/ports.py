@@ -245,8 +245,8 @@ class Queries(Protocol):
 
     def joined_payloads(
         self, connection: Any, stream_id: str, low: int, high: int, span: Span | None
-    ) -> bytes | None:
-        """Return the payloads of a stream's versions `low` to `high` as a JSON array.
+    ) -> list[bytes] | None:
+        """Return the JSON payloads of a stream's versions `low` to `high`, oldest first.
 
         A binary payload, or one whose time lies outside `span`, appears as null. The result is None if a version is
         missing, or if a payload is large or CBOR.

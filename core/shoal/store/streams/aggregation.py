@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager, nullcontext
+from itertools import chain
 from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from shoal.accel.aggregate import finalize, fold_payloads
@@ -24,6 +25,8 @@ from shoal.types import (
 )
 
 FOLD_PAGE: Final = 1_000
+DECODE_BATCH: Final = 64
+"""How many payloads are decoded in one call. Many more would keep enough objects alive to start garbage collections."""
 
 FindSnapshot = Callable[[str, int], Awaitable[Snapshot | None]]
 """A function that returns a stream's latest usable snapshot at or before a given version, or None."""
@@ -34,7 +37,7 @@ class ReadPayloads(Protocol):
 
     async def __call__(
         self, stream_id: str, start: int | None, last: int, when: Span | None, *, backward: bool
-    ) -> tuple[bytes, int | None] | None: ...
+    ) -> tuple[list[bytes], int | None] | None: ...
 
 
 class AggregateRequest(NamedTuple):
@@ -171,8 +174,10 @@ class Aggregation:
             when = None if until_us is None else Span(until_us=until_us)
             found = await self._read_payloads(stream_id, at, last, when, backward=direction == "backward")
             if found is not None:
-                payloads = self._decode(found[0], None)
-                return reversed(payloads) if direction == "backward" else payloads, found[1]
+                payloads, next_version = found
+                batches = (payloads[i : i + DECODE_BATCH] for i in range(0, len(payloads), DECODE_BATCH))
+                arrays = (self._decode(b"[%b]" % b",".join(batch), None) for batch in batches)
+                return chain.from_iterable(arrays), next_version
         page = await self._streams.read_page(
             stream_id, at, FOLD_PAGE, direction, consistency=self._consistency
         )

@@ -105,10 +105,10 @@ async def read_page_within(
 
 async def read_payloads(
     context: StoreContext, stream_id: str, start: int | None, last: int, when: Span | None, *, backward: bool
-) -> tuple[bytes, int | None] | None:
+) -> tuple[list[bytes], int | None] | None:
     """Return the payloads of a page that ends at version `last` at the latest, and the next version to read.
 
-    The payloads are a JSON array, oldest first (see `Queries.joined_payloads`). The result is None if the page must be
+    The payloads are JSON, in reading order (see `Queries.joined_payloads`). The result is None if the page must be
     read with `read_page`, for example because its events are still in memory or were removed.
     """
     head = await live_head(context, stream_id)
@@ -124,8 +124,8 @@ async def read_payloads(
         next_version = high + 1
     if not is_plain or low > high:
         return None
-    joined = await context.reader.run(context.queries.joined_payloads, stream_id, low, high, when)
-    return None if joined is None else (joined, next_version)
+    payloads = await context.reader.run(context.queries.joined_payloads, stream_id, low, high, when)
+    return None if payloads is None else (payloads[::-1] if backward else payloads, next_version)
 
 
 async def live_head(context: StoreContext, stream_id: str) -> Head:
