@@ -1,0 +1,29 @@
+"""A persistence module for the `eventsourcing` library: set `PERSISTENCE_MODULE=shoal.adapters.eventsourcing`."""
+
+from importlib.util import find_spec
+
+if find_spec("eventsourcing") is None:
+    raise ModuleNotFoundError(
+        "shoal.adapters.eventsourcing needs the eventsourcing library: pip install 'shoal[eventsourcing]'",
+        name="eventsourcing",
+    )
+
+from shoal.adapters.eventsourcing.dcb import ShoalDCBRecorder
+from shoal.adapters.eventsourcing.factory import Factory
+from shoal.adapters.eventsourcing.recorders import (
+    ShoalAggregateRecorder,
+    ShoalApplicationRecorder,
+    ShoalProcessRecorder,
+    ShoalSnapshotRecorder,
+    ShoalTrackingRecorder,
+)
+
+__all__ = [
+    "Factory",
+    "ShoalAggregateRecorder",
+    "ShoalApplicationRecorder",
+    "ShoalDCBRecorder",
+    "ShoalProcessRecorder",
+    "ShoalSnapshotRecorder",
+    "ShoalTrackingRecorder",
+]

@@ -1,0 +1,149 @@
+"""An application's access to its store: the settings, the library's exceptions, and reads across streams."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from eventsourcing import persistence
+from eventsourcing.utils import Environment
+
+from shoal import errors, sync
+from shoal.adapters.eventsourcing.shared_stores import SharedStores
+from shoal.client.environment import token_of, urls_of
+from shoal.types import CaughtUp, Event, EventFilter
+
+_PAGE_EVENTS: Final = 1_000
+_SHARED: Final = SharedStores()
+
+
+class SettingsError(persistence.InfrastructureFactoryError, OSError):
+    """A setting is missing or wrong. The library's own modules raise OSError for this."""
+
+
+@contextmanager
+def _library_errors() -> Iterator[None]:
+    """Raise shoal's errors as the exceptions of the library, with the original as `__cause__`."""
+    try:
+        yield
+    except (errors.WrongExpectedVersion, errors.ConditionFailed, errors.StreamTombstoned) as error:
+        raise persistence.IntegrityError(str(error)) from error
+    except (errors.InvalidRequest, errors.BeginningRemoved) as error:
+        raise persistence.DataError(str(error)) from error
+    except errors.ConfigError as error:
+        raise SettingsError(str(error)) from error
+    except errors.OtherProcess as error:
+        raise persistence.ProgrammingError(str(error)) from error
+    except errors.InternalError as error:
+        raise persistence.InternalError(str(error)) from error
+    except errors.ShoalError as error:
+        raise persistence.OperationalError(str(error)) from error
+
+
+def _alternatives(env: Environment, *names: str) -> dict[str, str]:
+    """Return those of `names` that are set. If any has the application's prefix, the others need it too."""
+    for keys in zip(*map(env.create_keys, names), strict=True):
+        if found := {name: env[key] for name, key in zip(names, keys, strict=True) if key in env}:
+            return {name: value for name, value in found.items() if value.strip()}
+    return {}
+
+
+def _location(env: Environment) -> tuple[Hashable, Callable[[], sync.Store]]:
+    """Return a key that identifies the store of `env`, and a function that opens it."""
+    name = env.get("SHOAL_STORE") or "main"
+    place = _alternatives(env, "SHOAL_URL", "SHOAL_DATA_DIR")
+    if len(place) != 1:
+        raise SettingsError(
+            f"set either SHOAL_URL (a running node) or SHOAL_DATA_DIR (a store in this process) for {env.name!r}: "
+            + ("both are set, so remove one or make it empty" if place else "neither is set")
+        )
+    if "SHOAL_DATA_DIR" in place:
+        directory = Path(place["SHOAL_DATA_DIR"]).expanduser().resolve()
+        return (directory, name), partial(sync.open, name, directory)
+    urls, ca_file = urls_of(place), env.get("SHOAL_CA_FILE") or None
+    token = token_of(_alternatives(env, "SHOAL_TOKEN", "SHOAL_TOKEN_FILE"))
+    connect = partial(sync.connect, *urls, store=name, token=token, ca_file=ca_file)
+    return (urls, name, token, ca_file), connect
+
+
+class Datastore:
+    """One application's use of a store. It ends with `close`, or when no recorder refers to it any more."""
+
+    def __init__(self, env: Environment) -> None:
+        with _library_errors():
+            self._store = _SHARED.acquire(*_location(env))
+        self._tails: set[sync.Tail] = set()
+        # The library's ProjectionRunner never closes the factory of its view.
+        self._release = weakref.finalize(self, _SHARED.release, self._store)
+
+    @contextmanager
+    def use(self) -> Iterator[sync.Store]:
+        """Provide the store, and raise its errors as the exceptions of the library."""
+        if not self._release.alive:
+            raise persistence.InterfaceError("the application is closed; construct it again")
+        with _library_errors():
+            yield self._store
+
+    def last_position(self, selection: EventFilter) -> int | None:
+        """Return the position of the last selected event, or None if there is none."""
+        before = None
+        with self.use() as store:
+            while True:
+                page = store.streams.read_events(selection, before, 1, "backward")
+                if page.events or page.next <= 1:
+                    return page.events[0].position if page.events else None
+                before = page.next
+
+    def read(
+        self, selection: EventFilter, after: int, stop: int | None, limit: int | None
+    ) -> Iterator[Event]:
+        """Yield up to `limit` selected events, after position `after` and up to position `stop`."""
+        while (limit is None or limit > 0) and (stop is None or after < stop):
+            with self.use() as store:
+                try:
+                    page = store.streams.read_events(
+                        selection, after, min(limit or _PAGE_EVENTS, _PAGE_EVENTS)
+                    )
+                except errors.InvalidRequest as error:
+                    if "head" in error.facts:  # the library may ask for positions that do not exist yet
+                        return
+                    raise
+            stop = page.head if stop is None else min(stop, page.head)
+            yield from (event for event in page.events if event.position <= stop)
+            after, limit = page.next, None if limit is None else limit - len(page.events)
+
+    def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
+        """Start to follow the selected events after position `after`. Pass the result to `receive`."""
+        with self.use() as store:
+            tail = store.streams.tail(selection, max(after or 0, 0))
+        self._tails.add(tail)
+        return tail
+
+    def receive(self, tail: sync.Tail) -> Event:
+        """Wait for the next event of `tail`. Raises StopIteration after `unsubscribe` or `close`."""
+        with _library_errors():
+            try:
+                while tail in self._tails:
+                    if not isinstance(item := next(tail), CaughtUp):
+                        return item
+            except errors.ShuttingDown:
+                if tail in self._tails:
+                    raise
+        raise StopIteration
+
+    def unsubscribe(self, tail: sync.Tail) -> None:
+        """Close `tail`, even while another thread waits in `receive`."""
+        if tail in self._tails:
+            self._tails.discard(tail)
+            tail.close()
+
+    def close(self) -> None:
+        """Stop the subscriptions, and close the store unless another application uses it."""
+        for tail in list(self._tails):
+            self.unsubscribe(tail)
+        with _library_errors():
+            self._release()

@@ -1,0 +1,99 @@
+"""The library's recorder for dynamic consistency boundaries (DCB), built on shoal's queries and conditions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Self
+
+from eventsourcing.dcb.api import (
+    DCBAppendCondition,
+    DCBEvent,
+    DCBQuery,
+    DCBReadResponse,
+    DCBRecorder,
+    DCBSequencedEvent,
+    DCBSubscription,
+    TDCBRecorder_co,
+)
+from eventsourcing.persistence import ProgrammingError
+
+from shoal.adapters.eventsourcing.datastore import Datastore
+from shoal.adapters.eventsourcing.layout import Layout, payload
+from shoal.sync import Tail
+from shoal.types import ANY_VERSION, Condition, Event, EventFilter, NewEvent, Query, QueryItem, StreamWrite
+
+
+class ShoalDCBRecorder(DCBRecorder):
+    """Keeps an application's events in one stream. Each has the application's tag after its own tags."""
+
+    def __init__(self, datastore: Datastore, application: str) -> None:
+        self.datastore = datastore
+        self._layout = Layout(application, "dcb")
+
+    def append(self, events: Sequence[DCBEvent], condition: DCBAppendCondition | None = None) -> int:
+        if not events:
+            raise ProgrammingError("an append needs at least one event")
+        new = [
+            NewEvent(event.type, payload(event.data), tags=[*event.tags, self._layout.tag])
+            for event in events
+        ]
+        guard = None
+        if condition is not None:
+            guard = Condition(self._query(condition.fail_if_events_match), condition.after or 0)
+        with self.datastore.use() as store:
+            return store.streams.append_many(
+                [StreamWrite(self._layout.stream("events"), ANY_VERSION, new)], guard
+            ).position
+
+    def read(
+        self, query: DCBQuery | None = None, *, after: int | None = None, limit: int | None = None
+    ) -> DCBReadResponse:
+        if limit is not None:
+            events = list(self.datastore.read(self._selection(query), after or 0, None, limit))
+            return _ReadResponse(iter(events), events[-1].position if events else None)
+        # The read stops at `head`, so a condition with this position covers every event that the caller did not get.
+        head = self.datastore.last_position(self._layout.selection())
+        return _ReadResponse(self.datastore.read(self._selection(query), after or 0, head or 0, None), head)
+
+    def subscribe(self, query: DCBQuery | None = None, *, after: int | None = None) -> DCBSubscription[Self]:
+        return _Subscription(self, self.datastore, self.datastore.subscribe(self._selection(query), after))
+
+    def _query(self, query: DCBQuery | None) -> Query:
+        """Restrict `query` to this application. A query without items matches all its events."""
+        tag = self._layout.tag
+        items = [QueryItem(tuple(item.types), (*item.tags, tag)) for item in query.items] if query else []
+        return Query(tuple(items) or (QueryItem(tags=(tag,)),))
+
+    def _selection(self, query: DCBQuery | None) -> EventFilter:
+        return EventFilter(query=self._query(query), stream_pattern=self._layout.stream("events"))
+
+
+def _sequenced(event: Event) -> DCBSequencedEvent:
+    return DCBSequencedEvent(DCBEvent(event.event_type, event.data_raw, event.tags[:-1]), event.position)
+
+
+class _ReadResponse(DCBReadResponse):
+    def __init__(self, events: Iterator[Event], head: int | None) -> None:
+        self._events = events
+        self._head = head
+
+    @property
+    def head(self) -> int | None:
+        return self._head
+
+    def __next__(self) -> DCBSequencedEvent:
+        return _sequenced(next(self._events))
+
+
+class _Subscription(DCBSubscription[TDCBRecorder_co]):
+    def __init__(self, recorder: TDCBRecorder_co, datastore: Datastore, tail: Tail) -> None:
+        super().__init__(recorder)
+        self._datastore = datastore
+        self._tail = tail
+
+    def __next__(self) -> DCBSequencedEvent:
+        return _sequenced(self._datastore.receive(self._tail))
+
+    def stop(self) -> None:
+        super().stop()
+        self._datastore.unsubscribe(self._tail)

@@ -1,0 +1,87 @@
+"""How the library's records are stored: the names of streams, the tag of an application, payloads and metadata."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+from urllib.parse import quote
+from uuid import UUID
+
+import msgspec
+from eventsourcing.persistence import DataError, Notification, StoredEvent
+
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.strict_json import check_json
+from shoal.types import Event, EventFilter, Limits, NewEvent
+
+VERSION: Final = "originator_version"
+"""The metadata key of the library's version. It differs from the stream's version, which always starts at 0."""
+_TEXT_ID: Final = "originator_id_is_text"
+_LIMITS: Final = Limits()
+
+
+class Layout:
+    """The streams of one application. `purpose` separates its other records from the events of its aggregates."""
+
+    def __init__(self, application: str, purpose: str = "events") -> None:
+        # Quoting removes wildcards and separators, so that no application can match the streams of another.
+        self.name = quote(application or "unnamed", safe="")
+        if purpose != "events":
+            self.name += "@" + quote(purpose, safe="")
+        self.tag = f"application:{self.name}"
+        """Marks the application's events, so that an index finds them among those of other applications."""
+
+    def stream(self, key: UUID | str) -> str:
+        """Return the stream id for an aggregate's id, or for the name of an upstream application."""
+        return f"{self.name}:{key}"
+
+    def selection(self, topics: Sequence[str] = ()) -> EventFilter:
+        """Select the application's events that have one of `topics`, or all its events."""
+        return EventFilter(types=tuple(topics), tags=(self.tag,), stream_pattern=self.stream("*"))
+
+    def new_event(self, stored: StoredEvent) -> NewEvent:
+        """Convert one of the library's events for an append."""
+        return NewEvent(stored.topic, payload(stored.state), metadata(stored), [self.tag])
+
+    def stored_event(self, event: Event) -> StoredEvent:
+        """Convert an event back to what the library stored."""
+        return StoredEvent(*self._originator(event), event.event_type, event.data_raw)
+
+    def notification(self, event: Event) -> Notification:
+        """Convert an event to a notification, whose id is the event's position."""
+        return Notification(*self._originator(event), event.event_type, event.data_raw, event.position)
+
+    def _originator(self, event: Event) -> tuple[UUID | str, int]:
+        key = event.stream_id.removeprefix(self.stream(""))
+        version = version_of(event)
+        return key if _TEXT_ID in event.metadata else UUID(key), version
+
+
+def payload(state: bytes) -> msgspec.Raw | bytes:
+    """Mark `state` as JSON if every kind of read returns it unchanged. Any other state is stored as bytes."""
+    state = bytes(state)
+    if state != state.strip() or b"\n" in state or b"\r" in state:
+        return state
+    try:
+        check_json(state, _LIMITS)
+    except InvalidRequest:
+        return state
+    return msgspec.Raw(state)
+
+
+def metadata(stored: StoredEvent) -> dict[str, Any]:
+    """Return the metadata from which the version and the type of the aggregate's id are restored."""
+    if isinstance(stored.originator_id, UUID):
+        return {VERSION: stored.originator_version}
+    return {VERSION: stored.originator_version, _TEXT_ID: True}
+
+
+def version_of(event: Event) -> int:
+    """Return the library's version of an event. Raises DataError if another program appended the event."""
+    version = event.metadata.get(VERSION)
+    if not isinstance(version, int):
+        raise DataError(
+            f"event {event.version} of stream {event.stream_id!r} has no {VERSION} in its metadata: "
+            "only the eventsourcing library may append to this stream"
+        )
+    return version

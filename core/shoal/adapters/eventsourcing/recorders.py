@@ -1,0 +1,272 @@
+"""The library's recorders for events, snapshots and tracking."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+from typing import Any
+from uuid import UUID
+
+from eventsourcing.persistence import (
+    AggregateRecorder,
+    ApplicationRecorder,
+    IntegrityError,
+    Notification,
+    ProcessRecorder,
+    StoredEvent,
+    Subscription,
+    Tracking,
+    TrackingRecorder,
+)
+
+from shoal.adapters.eventsourcing.datastore import Datastore
+from shoal.adapters.eventsourcing.layout import VERSION, Layout, metadata, payload, version_of
+from shoal.errors import BeginningRemoved, NotFound, StreamNotFound, StreamTombstoned, WrongExpectedVersion
+from shoal.sync import Store
+from shoal.types import NO_STREAM, Event, NewEvent, Snapshot, StreamWrite
+
+
+class ShoalRecorder:
+    """The base of the recorders. `with self.datastore.use() as store` provides the store."""
+
+    def __init__(self, datastore: Datastore, application: str, purpose: str = "events") -> None:
+        self.datastore = datastore
+        self._layout = Layout(application, purpose)
+        self._tracking = Layout(application, "tracking")
+
+    def _insert(
+        self, events: Sequence[StoredEvent], tracking: Tracking | None, others: Sequence[StreamWrite] = ()
+    ) -> list[int]:
+        """Store `events`, `tracking` and `others` atomically, and return the positions of `events`."""
+        streams = [self._layout.stream(event.originator_id) for event in events]
+        grouped: dict[str, list[StoredEvent]] = {}
+        for stream, event in zip(streams, events, strict=True):
+            grouped.setdefault(stream, []).append(event)
+        assume_new = True
+        with self.datastore.use() as store:
+            while True:
+                writes = [
+                    self._events_write(store, *group, assume_new=assume_new) for group in grouped.items()
+                ]
+                if tracking is not None:
+                    writes.append(self._tracking_write(store, tracking))
+                if not writes:
+                    return []
+                try:
+                    results = store.streams.append_many([*writes, *others]).results
+                    break
+                except WrongExpectedVersion as error:
+                    if all(write.stream_id != error.stream_id for write in writes):
+                        raise
+                    # The next round reads the streams again, and raises IntegrityError if there is a conflict.
+                    assume_new = False
+        positions = {
+            write.stream_id: count(result.position - len(write.events) + 1)
+            for write, result in zip(writes, results, strict=False)
+        }
+        return [next(positions[stream]) for stream in streams]
+
+    def _events_write(
+        self, store: Store, stream: str, events: list[StoredEvent], *, assume_new: bool
+    ) -> StreamWrite:
+        """Return the write that continues an aggregate. `assume_new` saves a read for versions 0 and 1."""
+        first = events[0].originator_version
+        last = None if assume_new and first <= 1 else _last_event(store, stream)
+        for expected, event in enumerate(events, first if last is None else version_of(last) + 1):
+            if event.originator_version != expected:
+                raise IntegrityError(
+                    f"the next version of {stream!r} is {expected}, not {event.originator_version}: "
+                    "get the aggregate again, and repeat the command"
+                )
+        new = [self._layout.new_event(event) for event in events]
+        return StreamWrite(stream, NO_STREAM if last is None else last.version, new)
+
+    def _tracking_write(self, store: Store, tracking: Tracking) -> StreamWrite:
+        stream = self._tracking.stream(tracking.application_name)
+        last = _last_event(store, stream)
+        if last is not None and last.data["notification_id"] >= tracking.notification_id:
+            raise IntegrityError(
+                f"notification {tracking.notification_id} of {tracking.application_name!r} is already processed: "
+                f"continue after {last.data['notification_id']}"
+            )
+        event = NewEvent("notification_processed", {"notification_id": tracking.notification_id})
+        return StreamWrite(stream, NO_STREAM if last is None else last.version, [event])
+
+
+class ShoalAggregateRecorder(ShoalRecorder, AggregateRecorder):
+    """Keeps the events of each aggregate in one stream."""
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int] | None:
+        self._insert(stored_events, None)
+        return None
+
+    def select_events(
+        self,
+        originator_id: UUID | str,
+        *,
+        gt: int | None = None,
+        lte: int | None = None,
+        desc: bool = False,
+        limit: int | None = None,
+    ) -> Sequence[StoredEvent]:
+        stream = self._layout.stream(originator_id)
+        with self.datastore.use() as store:
+            try:
+                events = _read(store, stream, gt, lte, limit, desc=desc)
+            except (StreamNotFound, StreamTombstoned):
+                return []
+        return [self._layout.stored_event(event) for event in events]
+
+
+class ShoalApplicationRecorder(ShoalAggregateRecorder, ApplicationRecorder):
+    """Also provides the application's events in order. A notification id is a position in the store."""
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> Sequence[int]:
+        return self._insert(stored_events, None)
+
+    def select_notifications(
+        self,
+        start: int | None,
+        limit: int,
+        stop: int | None = None,
+        topics: Sequence[str] = (),
+        *,
+        inclusive_of_start: bool = True,
+    ) -> Sequence[Notification]:
+        after = max((start or 0) - (1 if inclusive_of_start else 0), 0)
+        events = self.datastore.read(self._layout.selection(topics), after, stop, limit)
+        return [self._layout.notification(event) for event in events]
+
+    def max_notification_id(self) -> int | None:
+        return self.datastore.last_position(self._layout.selection())
+
+    def subscribe(
+        self, gt: int | None = None, topics: Sequence[str] = ()
+    ) -> Subscription[ApplicationRecorder]:
+        return _Subscription(self, self._layout, gt, topics)
+
+
+class _Subscription(Subscription[ShoalApplicationRecorder]):
+    def __init__(
+        self, recorder: ShoalApplicationRecorder, layout: Layout, gt: int | None, topics: Sequence[str]
+    ) -> None:
+        super().__init__(recorder, gt, topics)
+        self._layout = layout
+        self._tail = recorder.datastore.subscribe(layout.selection(topics), gt)
+
+    def __next__(self) -> Notification:
+        return self._layout.notification(self._recorder.datastore.receive(self._tail))
+
+    def stop(self) -> None:
+        super().stop()
+        self._recorder.datastore.unsubscribe(self._tail)
+
+
+class ShoalTrackingRecorder(ShoalRecorder, TrackingRecorder):
+    """Records which notifications were processed, in one stream for each upstream application."""
+
+    def insert_tracking(self, tracking: Tracking, *writes: StreamWrite) -> None:
+        """Store `tracking`. A view passes its own `writes`, which are stored in the same atomic append."""
+        self._insert((), tracking, writes)
+
+    def max_tracking_id(self, application_name: str) -> int | None:
+        with self.datastore.use() as store:
+            last = _last_event(store, self._tracking.stream(application_name))
+        return None if last is None else int(last.data["notification_id"])
+
+
+class ShoalProcessRecorder(ShoalTrackingRecorder, ShoalApplicationRecorder, ProcessRecorder):
+    """Stores new events atomically with the tracking of the notification that caused them."""
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **kwargs: Any) -> Sequence[int]:
+        return self._insert(stored_events, kwargs.get("tracking"))
+
+
+class ShoalSnapshotRecorder(ShoalRecorder, AggregateRecorder):
+    """Saves the library's snapshots as snapshots of the aggregate's stream, so that they are deleted with it."""
+
+    def insert_events(self, stored_events: Sequence[StoredEvent], **_: Any) -> None:
+        new: dict[tuple[str, int], StoredEvent] = {}
+        with self.datastore.use() as store:
+            for stored in stored_events:
+                stream = self._layout.stream(stored.originator_id)
+                last = _last_event(store, stream)
+                version = stored.originator_version - (0 if last is None else version_of(last) - last.version)
+                if (stream, version) in new or _has_snapshot(store, stream, version):
+                    raise IntegrityError(
+                        f"{stream!r} already has a snapshot of version {stored.originator_version}"
+                    )
+                new[stream, version] = stored
+            for (stream, version), stored in new.items():
+                store.snapshots.save(
+                    stream, version, payload(stored.state), {**metadata(stored), "topic": stored.topic}
+                )
+
+    def select_events(
+        self,
+        originator_id: UUID | str,
+        *,
+        gt: int | None = None,
+        lte: int | None = None,
+        desc: bool = False,
+        limit: int | None = None,
+    ) -> Sequence[StoredEvent]:
+        def selected(snapshots: Sequence[Snapshot]) -> list[StoredEvent]:
+            return [
+                StoredEvent(originator_id, version, snapshot.metadata["topic"], snapshot.data_raw)
+                for snapshot in snapshots
+                if (version := snapshot.metadata.get(VERSION)) is not None
+                and (gt is None or version > gt)
+                and (lte is None or version <= lte)
+            ]
+
+        stream = self._layout.stream(originator_id)
+        with self.datastore.use() as store:
+            try:
+                if desc and limit == 1 and (latest := selected([store.snapshots.load(stream)])):
+                    return latest
+                found = selected(store.snapshots.list(stream))
+            except (NotFound, StreamNotFound, StreamTombstoned):
+                return []
+        return (found[::-1] if desc else found)[:limit]
+
+
+def _last_event(store: Store, stream: str) -> Event | None:
+    try:
+        return next(iter(store.streams.read(stream, None, 1, "backward")), None)
+    except StreamNotFound:
+        return None
+
+
+def _has_snapshot(store: Store, stream: str, version: int) -> bool:
+    """Whether the library saved a snapshot of this version. Retention saves snapshots too."""
+    try:
+        return VERSION in store.snapshots.load_at(stream, version).metadata
+    except NotFound:
+        return False
+
+
+def _read(
+    store: Store, stream: str, gt: int | None, lte: int | None, limit: int | None, *, desc: bool
+) -> list[Event]:
+    """Read the events whose versions in the library are above `gt` and at most `lte`. Raises BeginningRemoved."""
+    low, start = 0, None
+    if gt is not None or lte is not None:
+        last = _last_event(store, stream)
+        if last is None:
+            return []
+        offset = version_of(last) - last.version
+        low = 0 if gt is None else max(gt + 1 - offset, 0)
+        high = last.version if lte is None else min(lte - offset, last.version)
+        start = high if desc else low
+        limit = high + 1 - low if limit is None else min(limit, high + 1 - low)
+    if limit is not None and limit <= 0:
+        return []
+    events = store.streams.read(stream, start, limit, "backward" if desc else "forward")
+    oldest = min((event.version for event in events), default=low + 1)
+    if oldest > low and not (desc and len(events) == limit):
+        begins_at = store.streams.read_page(stream, None, 1).begins_at
+        if begins_at is not None:
+            raise BeginningRemoved(stream, begins_at)
+    # After a delete, a stream starts above version 0, so `limit` alone does not keep the read within `lte`.
+    return [event for event in events if lte is None or version_of(event) <= lte]

@@ -1,0 +1,59 @@
+"""Shares open stores among the applications of a process, because a data directory can be opened only once.
+
+The library closes an application in its finalizer, which can run on any thread, including a store's event loop.
+`release` therefore never waits for the lock. If another call holds the lock, that call completes the release.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter, deque
+from collections.abc import Callable, Hashable
+
+from shoal.base.processes import own
+from shoal.sync import Store
+
+
+class SharedStores:
+    """Opens a store for its first user, and closes it after its last."""
+
+    def __init__(self) -> None:
+        self.inherited()
+        own(self)
+
+    def inherited(self) -> None:
+        """Start without stores, because a forked child cannot use those of its parent."""
+        self._lock = threading.Lock()
+        self._stores: dict[Hashable, Store] = {}
+        self._users: Counter[Store] = Counter()
+        self._released: deque[Store] = deque()
+
+    def acquire(self, key: Hashable, open_store: Callable[[], Store]) -> Store:
+        """Return the store for `key`, and open it if necessary. The caller must `release` it."""
+        try:
+            with self._lock:
+                for unused in [known for known, store in self._stores.items() if not self._users[store]]:
+                    self._stores.pop(unused).close()  # waits, in case the store is still closing
+                if key not in self._stores:
+                    self._stores[key] = open_store()
+                self._users[self._stores[key]] += 1
+                return self._stores[key]
+        finally:
+            self._close_released()
+
+    def release(self, store: Store) -> None:
+        """Give up one use of `store`."""
+        self._released.append(store)
+        self._close_released()
+
+    def _close_released(self) -> None:
+        while self._released and self._lock.acquire(blocking=False):
+            try:
+                if self._released:
+                    store = self._released.popleft()
+                    self._users[store] -= 1
+                    if self._users[store] <= 0:
+                        del self._users[store]
+                        store.close()
+            finally:
+                self._lock.release()

@@ -1,0 +1,92 @@
+"""Points the `eventsourcing` library at an empty store, embedded or on a node that runs in another thread."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from itertools import count
+
+import pytest
+from eventsourcing.utils import clear_topic_cache
+
+import shoal.sync
+from shoal.adapters.eventsourcing.datastore import Datastore
+from shoal.config import Config, HttpConfig, StorageConfig
+from shoal.server.shoald import Shoald
+from shoal.sync.loop import LoopThread
+
+SMALL_FILES = StorageConfig(segment_bytes=16 * 1024 * 1024, reserve_bytes=1024 * 1024)
+
+_names = (f"library-{number}" for number in count())
+
+
+@pytest.fixture(scope="module")
+def node_loop():
+    loop = LoopThread()
+    yield loop
+    loop.stop()
+
+
+@pytest.fixture(scope="module")
+def shoald(node_loop, tmp_path_factory):
+    config = Config(
+        data_dir=tmp_path_factory.mktemp("node"),
+        listen="127.0.0.1:0",
+        telemetry_handlers=(),
+        storage=SMALL_FILES,
+        http=HttpConfig(max_stores=10_000),
+    )
+    running = Shoald(config)
+    node_loop.call(running.__aenter__())
+    yield running
+    node_loop.call(running.__aexit__(None, None, None))
+
+
+@pytest.fixture
+def no_store(monkeypatch):
+    """The persistence module is chosen, but no store is."""
+    for name in [name for name in os.environ if name.startswith("SHOAL_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("PERSISTENCE_MODULE", "shoal.adapters.eventsourcing")
+    releases, construct = [], Datastore.__init__
+
+    def construct_and_record(datastore, env):
+        construct(datastore, env)
+        releases.append(datastore._release)
+
+    monkeypatch.setattr(Datastore, "__init__", construct_and_record)
+    yield
+    # The library's cases leave applications open, and the garbage collector must not close them in a later test.
+    for release in releases:
+        release()
+    clear_topic_cache()  # it refuses a second class of the same name, and tests run more than once
+
+
+@pytest.fixture
+def embedded(no_store, monkeypatch, tmp_path):
+    monkeypatch.setattr(shoal.sync, "open", partial(shoal.sync.open, config=Config(storage=SMALL_FILES)))
+    monkeypatch.setenv("SHOAL_DATA_DIR", str(tmp_path / "data"))
+
+
+@pytest.fixture
+def remote(no_store, monkeypatch, node_loop, shoald):
+    name = next(_names)
+    node_loop.call(shoald._node.create_store(name))
+    monkeypatch.setenv("SHOAL_URL", shoald.urls[0])
+    monkeypatch.setenv("SHOAL_STORE", name)
+    yield
+    node_loop.call(shoald._node.drop_store(name))
+
+
+@pytest.fixture(params=["embedded", "remote"])
+def either(request):
+    request.getfixturevalue(request.param)
+
+
+@pytest.hookimpl(tryfirst=True)  # This hook must run before pytest selects tests by their marks.
+def pytest_collection_modifyitems(items):
+    for item in items:
+        if "test_eventsourcing" in item.nodeid and item.nodeid.endswith(
+            ("Remote::test_performance", "Remote::test_concurrent_throughput")
+        ):
+            item.add_marker(pytest.mark.soak)
