@@ -173,6 +173,17 @@ def test_applications_in_one_store_do_not_see_each_other(either, new_factory):
     assert factories[0].application_recorder().max_notification_id() == 1
 
 
+def test_topics_may_be_many_or_have_commas_and_a_foreign_event_with_the_tag_is_ignored(either, new_factory):
+    recorder, topics = new_factory().application_recorder(), ["Pair[int, str]", *map(str, range(100))]
+    with recorder.datastore.use() as store:
+        store.streams.append("other", ANY_VERSION, [NewEvent(topics[0], {}, tags=["application:App"])])
+    assert recorder.max_notification_id() is None
+    recorder.insert_events([stored("a", 1, topic="unwanted"), stored("a", 2, topic=topics[0])])
+    assert [each.id for each in recorder.select_notifications(None, 1, topics=topics)] == [3]
+    with recorder.subscribe(topics=topics) as subscription:
+        assert next(subscription).id == 3
+
+
 def test_a_boundary_read_stops_at_its_head_so_later_events_conflict(embedded, new_factory):
     recorder, query = new_factory().dcb_recorder(), DCBQuery([DCBQueryItem(tags=["seat"])])
     recorder.append([DCBEvent("booked", b"", ["seat"])])

@@ -47,6 +47,8 @@ class Notifications(Case, persistence.ApplicationRecorderTestCase):
 
 
 class NonInterleaving(Case, persistence.NonInterleavingNotificationIDsBaseCase):
+    insert_num = 200
+
     def create_recorder(self):
         return self.new_factory().application_recorder()
 

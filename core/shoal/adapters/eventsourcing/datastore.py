@@ -11,11 +11,13 @@ from typing import Final
 
 from eventsourcing import persistence
 from eventsourcing.utils import Environment
+from msgspec.structs import replace
 
 from shoal import errors, sync
 from shoal.adapters.eventsourcing.shared_stores import SharedStores
 from shoal.client.environment import token_of, urls_of
-from shoal.types import CaughtUp, Event, EventFilter
+from shoal.model.reads.query import compile_filter
+from shoal.types import CaughtUp, Event, EventFilter, Limits
 
 _PAGE_EVENTS: Final = 1_000
 _SHARED: Final = SharedStores()
@@ -47,8 +49,9 @@ def _library_errors() -> Iterator[None]:
 def _alternatives(env: Environment, *names: str) -> dict[str, str]:
     """Return those of `names` that are set. If any has the application's prefix, the others need it too."""
     for keys in zip(*map(env.create_keys, names), strict=True):
-        if found := {name: env[key] for name, key in zip(names, keys, strict=True) if key in env}:
-            return {name: value for name, value in found.items() if value.strip()}
+        values = [dict.get(env, key) for key in keys]
+        if any(value is not None for value in values):
+            return {name: value for name, value in zip(names, values, strict=True) if value}
     return {}
 
 
@@ -70,13 +73,24 @@ def _location(env: Environment) -> tuple[Hashable, Callable[[], sync.Store]]:
     return (urls, name, token, ca_file), connect
 
 
+def _split(selection: EventFilter) -> tuple[EventFilter, Callable[[Event], bool]]:
+    """Return the part of `selection` that a node always accepts, and a predicate for the rest.
+
+    A node limits the number of types, and refuses a stream pattern together with a query.
+    """
+    types = selection.types if len(selection.types) <= Limits().query_items else ()
+    rest = compile_filter(EventFilter(selection.types, stream_pattern=selection.stream_pattern))
+    sent = replace(selection, types=types, stream_pattern=None)
+    return sent, lambda event: rest(event.stream_id, event.event_type, ())
+
+
 class Datastore:
     """One application's use of a store. It ends with `close`, or when no recorder refers to it any more."""
 
     def __init__(self, env: Environment) -> None:
         with _library_errors():
             self._store = _SHARED.acquire(*_location(env))
-        self._tails: set[sync.Tail] = set()
+        self._tails: dict[sync.Tail, Callable[[Event], bool]] = {}
         # The library's ProjectionRunner never closes the factory of its view.
         self._release = weakref.finalize(self, _SHARED.release, self._store)
 
@@ -102,33 +116,36 @@ class Datastore:
         self, selection: EventFilter, after: int, stop: int | None, limit: int | None
     ) -> Iterator[Event]:
         """Yield up to `limit` selected events, after position `after` and up to position `stop`."""
+        sent, selects = _split(selection)
         while (limit is None or limit > 0) and (stop is None or after < stop):
             with self.use() as store:
                 try:
-                    page = store.streams.read_events(
-                        selection, after, min(limit or _PAGE_EVENTS, _PAGE_EVENTS)
-                    )
+                    page = store.streams.read_events(sent, after, min(limit or _PAGE_EVENTS, _PAGE_EVENTS))
                 except errors.InvalidRequest as error:
                     if "head" in error.facts:  # the library may ask for positions that do not exist yet
                         return
                     raise
             stop = page.head if stop is None else min(stop, page.head)
-            yield from (event for event in page.events if event.position <= stop)
-            after, limit = page.next, None if limit is None else limit - len(page.events)
+            events = [event for event in page.events if event.position <= stop and selects(event)]
+            yield from events
+            after, limit = page.next, None if limit is None else limit - len(events)
 
     def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
         """Start to follow the selected events after position `after`. Pass the result to `receive`."""
+        sent, selects = _split(selection)
+        # A tail accepts the pattern, which keeps the events of other applications off the network.
+        sent = replace(sent, stream_pattern=selection.stream_pattern)
         with self.use() as store:
-            tail = store.streams.tail(selection, max(after or 0, 0))
-        self._tails.add(tail)
+            tail = store.streams.tail(sent, max(after or 0, 0))
+        self._tails[tail] = selects
         return tail
 
     def receive(self, tail: sync.Tail) -> Event:
         """Wait for the next event of `tail`. Raises StopIteration after `unsubscribe` or `close`."""
         with _library_errors():
             try:
-                while tail in self._tails:
-                    if not isinstance(item := next(tail), CaughtUp):
+                while selects := self._tails.get(tail):
+                    if not isinstance(item := next(tail), CaughtUp) and selects(item):
                         return item
             except errors.ShuttingDown:
                 if tail in self._tails:
@@ -137,8 +154,7 @@ class Datastore:
 
     def unsubscribe(self, tail: sync.Tail) -> None:
         """Close `tail`, even while another thread waits in `receive`."""
-        if tail in self._tails:
-            self._tails.discard(tail)
+        if self._tails.pop(tail, None):
             tail.close()
 
     def close(self) -> None:

@@ -29,6 +29,7 @@ class ShoalDCBRecorder(DCBRecorder):
     def __init__(self, datastore: Datastore, application: str) -> None:
         self.datastore = datastore
         self._layout = Layout(application, "dcb")
+        self._stream = self._layout.stream("events")
 
     def append(self, events: Sequence[DCBEvent], condition: DCBAppendCondition | None = None) -> int:
         if not events:
@@ -41,9 +42,7 @@ class ShoalDCBRecorder(DCBRecorder):
         if condition is not None:
             guard = Condition(self._query(condition.fail_if_events_match), condition.after or 0)
         with self.datastore.use() as store:
-            return store.streams.append_many(
-                [StreamWrite(self._layout.stream("events"), ANY_VERSION, new)], guard
-            ).position
+            return store.streams.append_many([StreamWrite(self._stream, ANY_VERSION, new)], guard).position
 
     def read(
         self, query: DCBQuery | None = None, *, after: int | None = None, limit: int | None = None
@@ -65,7 +64,7 @@ class ShoalDCBRecorder(DCBRecorder):
         return Query(tuple(items) or (QueryItem(tags=(tag,)),))
 
     def _selection(self, query: DCBQuery | None) -> EventFilter:
-        return EventFilter(query=self._query(query), stream_pattern=self._layout.stream("events"))
+        return EventFilter(query=self._query(query), stream_pattern=self._stream)
 
 
 def _sequenced(event: Event) -> DCBSequencedEvent:
