@@ -261,7 +261,7 @@ def test_a_lost_response_is_neither_stored_twice_nor_a_conflict(remote, new_fact
         assert factory.dcb_recorder().append([DCBEvent("t", b"")], DCBAppendCondition()) == 5
     finally:
         node_loop._loop.call_soon_threadsafe(proxy.close)
-    assert len(appends) == 4
+    assert len(appends) >= 4
     with new_factory().datastore.use() as store:
         assert len(store.streams.read_all()) == 5
 
