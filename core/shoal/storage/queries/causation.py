@@ -1,0 +1,98 @@
+"""The lookups from which chains and graphs of causation are built."""
+
+from __future__ import annotations
+
+import json
+from array import array
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from functools import cached_property, partial
+from typing import Any, Final
+
+import apsw
+
+from shoal.base.ids import pack
+from shoal.model.reads.related_ids import related_ids
+from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM_ID, Row
+from shoal.storage.queries.filters import JOINS, VISIBLE, fields, visible_arguments
+from shoal.storage.tables.related_index import index_key, unindexed_through
+from shoal.store.common.ports import ScanView
+
+_BUCKETS: Final = 16_384
+
+
+class StoreLookups:
+    """Implements `shoal.store.common.causation_walk.Lookups` for the duration of one read transaction."""
+
+    def __init__(self, connection: apsw.Connection, view: ScanView) -> None:
+        self._execute = connection.execute
+        self._base = view.base
+        self._visible = visible_arguments(view) | {"base": view.base}
+        self._unindexed = min(unindexed_through(connection), view.base)
+        self._row = (
+            f"SELECT s.name, {fields(connection)} FROM event e {JOINS} WHERE e.position = :at AND {VISIBLE}"  # noqa: S608 - constants
+        )
+        self._tail = {row[POSITION]: row for row in view.tail}
+        self._tail_by_id: dict[bytes | str, list[Row]] = defaultdict(list)
+        for row in view.tail:
+            self._tail_by_id[row[EVENT_ID]].append(row)
+
+    def positions_of(self, event_id: str, stream_id: str | None = None) -> list[int]:
+        """Return the ascending positions of the events with this id, in all streams or in one."""
+        packed = pack(event_id)
+        stored = self._execute(
+            "SELECT json_group_array(e.position) FROM event e JOIN stream s ON s.id = e.stream "  # noqa: S608 - constants
+            f"WHERE e.event_id = :id AND e.position <= :base AND {VISIBLE}"
+            + ("" if stream_id is None else " AND s.name = :stream"),
+            self._visible | {"id": packed, "stream": stream_id},
+        ).get
+        rows = self._tail_by_id.get(packed, ())
+        return sorted(json.loads(stored)) + [
+            row[POSITION] for row in rows if stream_id in (None, row[STREAM_ID])
+        ]
+
+    def row_at(self, position: int) -> Row:
+        """Return the event at a position that `positions_of` returned."""
+        (row,) = self._rows_at([position])
+        return row
+
+    def related(self, key: str, value: str, low: int, high: int) -> Iterator[Row]:
+        """Yield the events from position `low` to `high` whose metadata has `value` under `key`, in order."""
+        for row in self._rows_at(self._candidates(key, value, low, high)):
+            if related_ids(row[METADATA], row[METADATA_TYPE]).get(key) == value:
+                yield row
+
+    def _rows_at(self, positions: Iterable[int]) -> Iterator[Row]:
+        for position in positions:
+            if position in self._tail:
+                yield self._tail[position]
+            else:
+                rows: list[Any] = self._execute(self._row, self._visible | {"at": position}).fetchall()
+                yield from rows
+
+    def _candidates(self, key: str, value: str, low: int, high: int) -> Iterator[int]:
+        others = [at for at in self._not_indexed.get(hash((key, value)) % _BUCKETS, ()) if low <= at <= high]
+        yield from (at for at in others if at <= self._base)
+        if self._unindexed < self._base:
+            sql = "SELECT position FROM related WHERE id = ? AND position BETWEEN ? AND ? ORDER BY position"
+            bounds = max(low, self._unindexed + 1), min(high, self._base)
+            with closing(self._execute(sql, (index_key(key, value), *bounds))) as found:
+                yield from (at for (at,) in found)
+        yield from (at for at in others if at > self._base)
+
+    @cached_property
+    def _not_indexed(self) -> dict[int, array[int]]:
+        """A temporary hash index of the events that the index lacks, so that one scan serves a whole graph.
+
+        It holds only positions, which take 8 bytes for each id.
+        """
+        sql = "SELECT position, metadata, metadata_type FROM event WHERE position <= ? AND metadata NOT NULL"
+        stored: Iterable[Any] = self._execute(sql, (self._unindexed,))
+        in_tail = ((at, row[METADATA], row[METADATA_TYPE]) for at, row in self._tail.items())
+        buckets: dict[int, array[int]] = defaultdict(partial(array, "q"))
+        for part in (stored, in_tail):
+            for position, metadata, media_type in part:
+                for bucket in {hash(pair) % _BUCKETS for pair in related_ids(metadata, media_type).items()}:
+                    buckets[bucket].append(position)
+        return buckets

@@ -1,0 +1,130 @@
+"""The index of causation ids and correlation ids.
+
+The table `related` has one entry for each such id of each event, so other events take no space in it. Events that were
+stored before the table existed are indexed in steps, from the newest to the oldest. Until that is done, the table
+`related_backlog` has the last position that is not indexed yet.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from contextlib import closing
+from hashlib import blake2b
+from typing import Any, Final
+
+import apsw
+
+from shoal.base.ids import pack
+from shoal.model.reads.related_ids import KEYS, related_ids
+from shoal.model.rows import METADATA, METADATA_TYPE, POSITION, Row
+from shoal.storage.tables.schema import schema_of
+from shoal.types import MAX_VERSION
+
+SINCE: Final = 5
+"""The number of the migration that created the index."""
+STEP_POSITIONS: Final = 2_000
+STEP_BYTES: Final = 2 * 1024 * 1024
+"""One step indexes at most STEP_POSITIONS older events, and ends early after it has read STEP_BYTES."""
+_PREFIX_BYTES: Final = 24
+_DIGEST_BYTES: Final = 8
+_ENTRIES: Final = "SELECT unhex(value ->> 0), value ->> 1 FROM json_each(?)"
+
+Described = tuple[int, bytes | None, str | None]
+"""An event's position, metadata, and the media type of the metadata."""
+
+
+def has_related(connection: apsw.Connection) -> bool:
+    """Whether the file has the index, even if it is incomplete."""
+    return schema_of(connection) >= SINCE
+
+
+def unindexed_through(connection: apsw.Connection) -> int:
+    """Return the last position that the index does not cover: 0 if it is complete, MAX_VERSION if there is none."""
+    if not has_related(connection):
+        return MAX_VERSION
+    return int(connection.execute("SELECT max(position) FROM related_backlog").get or 0)
+
+
+def has_backlog(connection: apsw.Connection) -> bool:
+    """Whether the index exists and lacks older events."""
+    return 0 < unindexed_through(connection) < MAX_VERSION
+
+
+def index_key(key: str, value: str) -> bytes:
+    """Return the key under which an id is indexed. Different ids can share a key, so readers check each event.
+
+    The key begins like the id. Increasing ids therefore fill the pages in order, which saves writes.
+    """
+    packed = pack(value)
+    raw = packed if isinstance(packed, bytes) else packed.encode("utf-8", "surrogatepass")
+    if len(raw) > _PREFIX_BYTES + _DIGEST_BYTES:
+        raw = raw[:_PREFIX_BYTES] + blake2b(raw, digest_size=_DIGEST_BYTES).digest()
+    return bytes([KEYS.index(key)]) + raw
+
+
+def index_keys(metadata: bytes | None, media_type: str | None) -> list[bytes]:
+    """Return the keys under which an event with this metadata is indexed."""
+    return [index_key(key, value) for key, value in related_ids(metadata, media_type).items()]
+
+
+def _execute(connection: apsw.Connection, sql: str, events: Iterable[Described]) -> list[Any]:
+    """Run `sql` on the index entries of `events`. It is one statement, because each statement must wait for the GIL."""
+    entries = [(key.hex(), at) for at, metadata, media in events for key in index_keys(metadata, media)]
+    if not entries or not has_related(connection):
+        return []
+    return connection.execute(sql, (json.dumps(entries),)).fetchall()
+
+
+def _insert(connection: apsw.Connection, events: Iterable[Described]) -> None:
+    _execute(connection, f"INSERT OR IGNORE INTO related {_ENTRIES}", events)
+
+
+def index_rows(connection: apsw.Connection, rows: Iterable[Row]) -> None:
+    """Add newly appended events to the index."""
+    _insert(connection, ((row[POSITION], row[METADATA], row[METADATA_TYPE]) for row in rows if row[METADATA]))
+
+
+def unindex(connection: apsw.Connection, condition: str, values: tuple[Any, ...]) -> None:
+    """Remove the events that match the SQL `condition` from the index. Call it before their rows are deleted."""
+    sql = f"SELECT position, metadata, metadata_type FROM event WHERE {condition} AND metadata NOT NULL"  # noqa: S608 - constants
+    events: Iterable[Any] = connection.execute(sql, values)
+    _execute(connection, f"DELETE FROM related WHERE (id, position) IN ({_ENTRIES})", events)  # noqa: S608 - a constant
+
+
+def missing_from_index(connection: apsw.Connection, events: Iterable[Described]) -> list[int]:
+    """Return the positions of the `events` that lack an index entry."""
+    sql = (
+        "SELECT DISTINCT value ->> 1 FROM json_each(?) WHERE NOT EXISTS "
+        "(SELECT 1 FROM related r WHERE r.id = unhex(value ->> 0) AND r.position = value ->> 1)"
+    )
+    return [position for (position,) in _execute(connection, sql, events)]
+
+
+def index_older(connection: apsw.Connection) -> None:
+    """Index one step of the backlog in the open transaction, which also records the progress."""
+    high = unindexed_through(connection)
+    low, left = high - STEP_POSITIONS + 1, STEP_BYTES
+    events: list[Described] = []
+    sql = (
+        "SELECT position, metadata, metadata_type, length(data) + length(metadata) FROM event "
+        "WHERE position BETWEEN ? AND ? AND metadata NOT NULL ORDER BY position DESC"
+    )
+    with closing(connection.execute(sql, (low, high))) as rows:
+        for position, metadata, media_type, size in rows:
+            events.append((position, metadata, media_type))
+            left -= size
+            if left <= 0:
+                low = position
+                break
+    _insert(connection, events)
+    begin_backlog(connection, low - 1)
+
+
+def begin_backlog(connection: apsw.Connection, through: int = MAX_VERSION) -> None:
+    """Record that the events up to position `through` are not indexed."""
+    connection.execute(
+        "DELETE FROM related_backlog; "
+        "INSERT INTO related_backlog SELECT position FROM event WHERE position <= ? ORDER BY position DESC LIMIT 1",
+        (through,),
+    )

@@ -1,0 +1,245 @@
+"""Follows causation ids from event to event. The caller supplies the lookups, so this module does no I/O."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterable, Iterator
+from typing import Final, Protocol
+
+import msgspec
+
+from shoal.accel import graph
+from shoal.base.ids import unpack
+from shoal.errors import Ambiguous, NotFound
+from shoal.model.machine.sizes import row_bytes
+from shoal.model.reads.related_ids import CAUSATION, CORRELATION, related_ids
+from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM_ID, VERSION, Row
+from shoal.types import MAX_VERSION, Event
+
+MAX_EVENTS: Final = 10_000
+"""The most events in a chain or a graph. This also limits the depth."""
+NO_CAUSE: Final = "no-cause"
+"""The `reason` in the NotFound error for the cause of an event that has no causation id."""
+_CANDIDATES: Final = 100
+
+
+class TracedEvent(Event):
+    """An event in a trace. `ambiguous` is true if it was chosen as a cause, and other streams have its id too."""
+
+    ambiguous: bool = False
+
+
+class Chain(msgspec.Struct, frozen=True):
+    """An event and its causes. `events` begins with the root, and the chain can be used like that list.
+
+    If the first event has a cause, one of the other fields says why the chain begins there:
+
+    - `cycle`: the cause is already in the chain.
+    - `truncated`: the chain reached its limit of events or bytes.
+    - `missing_cause`: the first event's causation id, which no readable event has.
+    """
+
+    events: list[TracedEvent]
+    cycle: bool = False
+    truncated: bool = False
+    missing_cause: str | None = None
+
+    def __iter__(self) -> Iterator[TracedEvent]:
+        return iter(self.events)
+
+    def __len__(self) -> int:
+        return len(self.events)
+
+    def __getitem__(self, index: int) -> TracedEvent:
+        return self.events[index]
+
+
+class Edge(msgspec.Struct, frozen=True):
+    """The event `cause` caused the event `effect`. Ids may repeat across streams, but positions are unique."""
+
+    cause: str
+    effect: str
+    cause_position: int
+    effect_position: int
+
+
+class Graph(msgspec.Struct, frozen=True):
+    """Events in the order of their positions (`nodes`), and the `edges` from each cause to its effects.
+
+    `root` is the id of the first cause. The other fields are those of `Chain`.
+    """
+
+    nodes: list[TracedEvent]
+    edges: list[Edge]
+    root: str
+    cycle: bool = False
+    truncated: bool = False
+    missing_cause: str | None = None
+
+
+class Lookups(Protocol):
+    """Finds the events that the caller may read, in one consistent state of a store."""
+
+    def positions_of(self, event_id: str, stream_id: str | None = None) -> list[int]:
+        """Return the ascending positions of the events with this id, in all streams or in one."""
+
+    def row_at(self, position: int) -> Row:
+        """Return the event at a position that `positions_of` returned."""
+
+    def related(self, key: str, value: str, low: int, high: int) -> Iterator[Row]:
+        """Yield the events from position `low` to `high` whose metadata has `value` under `key`, in order."""
+
+
+def find(lookups: Lookups, event_id: str, stream_id: str | None) -> Row:
+    """Return the one event with this id. Raises NotFound and Ambiguous."""
+    positions = lookups.positions_of(event_id, stream_id)
+    if not positions:
+        raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
+    if len(positions) > 1:
+        rows = map(lookups.row_at, positions[:_CANDIDATES])
+        raise Ambiguous(
+            f"{len(positions)} streams have an event {event_id!r}; pass stream= to choose the stream",
+            candidates=[{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in rows],
+        )
+    return lookups.row_at(positions[0])
+
+
+def _causation_id(row: Row) -> str | None:
+    return related_ids(row[METADATA], row[METADATA_TYPE]).get(CAUSATION)
+
+
+def _cause_among(positions: list[int], effect: int) -> int:
+    """Choose the latest position before `effect`. If there is none, the cause was stored late: choose the first."""
+    return positions[max(0, bisect_left(positions, effect) - 1)]
+
+
+def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
+    """Return the first and last position at which a causation id resolves to this event, by `_cause_among`."""
+    positions = lookups.positions_of(unpack(row[EVENT_ID]))
+    index = bisect_left(positions, row[POSITION])
+    return row[POSITION] + 1 if index else 1, positions[index + 1] if index + 1 < len(
+        positions
+    ) else MAX_VERSION
+
+
+def cause_of(lookups: Lookups, row: Row) -> TracedEvent:
+    """Return the cause of an event. Raises NotFound, with a `reason` that tells the two cases apart."""
+    event_id, cause_id = unpack(row[EVENT_ID]), _causation_id(row)
+    if cause_id is None:
+        raise NotFound(f"the event {event_id!r} has no causation_id in its metadata", reason=NO_CAUSE)
+    positions = lookups.positions_of(cause_id)
+    if not positions:
+        raise NotFound(
+            f"the event {event_id!r} names the cause {cause_id[:200]!r}, but no readable event has that id",
+            reason="missing-cause",
+        )
+    return TracedEvent.of_row(
+        lookups.row_at(_cause_among(positions, row[POSITION])), ambiguous=len(positions) > 1
+    )
+
+
+class Walk:
+    """Collects one chain or one graph of at most `limit` events. It takes no further event after `max_bytes`."""
+
+    def __init__(self, lookups: Lookups, limit: int, max_bytes: int) -> None:
+        self._lookups = lookups
+        self._limit = min(limit, MAX_EVENTS)
+        self._left_bytes = max_bytes
+        self._rows: dict[int, Row] = {}
+        self._causes: dict[int, int] = {}
+        self._ambiguous: set[int] = set()
+        self._truncated = False
+        self._missing_cause: str | None = None
+
+    def chain(self, row: Row) -> Chain:
+        """Return an event and its causes. A truncated chain keeps the causes that are nearest to the event."""
+        first = self._add_causes(row)
+        events = self._events(reversed(self._rows))
+        return Chain(events, first in self._causes, self._truncated, self._missing_cause)
+
+    def graph(self, event_or_correlation_id: str, stream_id: str | None) -> Graph:
+        """Return everything that an event's root caused, or the events of a correlation if no event has the id."""
+        if stream_id is None and not self._lookups.positions_of(event_or_correlation_id):
+            self._add_correlated(event_or_correlation_id)
+        if self._rows:
+            root = None
+        else:
+            root = self._add_causes(find(self._lookups, event_or_correlation_id, stream_id))
+            for position in list(
+                self._rows
+            ):  # the event's own effects come first, in case a limit is reached
+                self._add_effects(position)
+        nodes = sorted(self._rows)
+        pairs = graph.build_edges([(position, self._causes.get(position)) for position in nodes])
+        ids = {position: unpack(row[EVENT_ID]) for position, row in self._rows.items()}
+        return Graph(
+            self._events(nodes),
+            [Edge(ids[cause], ids[effect], cause, effect) for cause, effect in pairs],
+            ids[root or min(graph.find_roots(nodes, pairs) or nodes)],
+            graph.has_cycle(nodes, pairs),
+            self._truncated,
+            self._missing_cause,
+        )
+
+    def _events(self, positions: Iterable[int]) -> list[TracedEvent]:
+        return [TracedEvent.of_row(self._rows[at], ambiguous=at in self._ambiguous) for at in positions]
+
+    def _add(self, row: Row) -> bool:
+        """Add an event, unless a limit has been reached. Returns whether it was added."""
+        if len(self._rows) >= self._limit or self._left_bytes < 0:
+            self._truncated = True
+            return False
+        self._rows[row[POSITION]] = row
+        self._left_bytes -= row_bytes(row)
+        return True
+
+    def _resolve(self, row: Row) -> int | None:
+        """Return the position of an event's cause, or None if it has none or the cause is missing."""
+        cause_id = _causation_id(row)
+        if cause_id is None:
+            return None
+        positions = self._lookups.positions_of(cause_id)
+        if not positions:
+            self._missing_cause = self._missing_cause or cause_id
+            return None
+        cause = _cause_among(positions, row[POSITION])
+        if len(positions) > 1:
+            self._ambiguous.add(cause)
+        return cause
+
+    def _add_causes(self, row: Row) -> int:
+        """Add an event and its causes. Returns the position of the last event added."""
+        self._add(row)
+        while (cause := self._resolve(row)) is not None:
+            if cause in self._rows:
+                self._causes[row[POSITION]] = cause
+                break
+            if not self._add(self._lookups.row_at(cause)):
+                break
+            self._causes[row[POSITION]] = cause
+            row = self._rows[cause]
+        return row[POSITION]
+
+    def _add_effects(self, position: int) -> None:
+        """Add the direct and indirect effects of an event, breadth first."""
+        waiting = deque([position])
+        while waiting and not self._truncated:
+            cause = self._rows[waiting.popleft()]
+            low, high = effect_range(self._lookups, cause)
+            for row in self._lookups.related(CAUSATION, unpack(cause[EVENT_ID]), low, high):
+                if row[POSITION] in self._rows:
+                    continue
+                if not self._add(row):
+                    return
+                if (low, high) != (1, MAX_VERSION):
+                    self._ambiguous.add(cause[POSITION])
+                self._causes[row[POSITION]] = cause[POSITION]
+                waiting.append(row[POSITION])
+
+    def _add_correlated(self, correlation_id: str) -> None:
+        for row in self._lookups.related(CORRELATION, correlation_id, 1, MAX_VERSION):
+            if not self._add(row):
+                return
+            if (cause := self._resolve(row)) is not None:
+                self._causes[row[POSITION]] = cause
