@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Literal, Self
 
 from shoal.model.machine.payload import check_stream_id
@@ -14,6 +15,7 @@ from shoal.store.retention import LocalRetention
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.scans import LocalScans
 from shoal.store.streams.snapshots import LocalSnapshots
+from shoal.store.streams.stream_reads import read_payloads
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.streams.time_corrections import LocalCorrections
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
@@ -75,6 +77,7 @@ class LocalStore:
             self.streams,
             AggregateRequest(stream_id, finalize, fold, at, until, exact),
             turn=self._context.folds.take,
+            read_payloads=partial(read_payloads, self._context),
         )
         check_stream_id(stream_id, self._context.limits)
         await self._context.read_barrier(consistency)
