@@ -360,6 +360,7 @@ class Streams(Protocol):
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> Scavenged:
         """Remove a stream's oldest events. The last event always stays, and versions and positions do not change.
 
@@ -377,6 +378,9 @@ class Streams(Protocol):
 
         Raises StreamNotFound and StreamTombstoned. Raises InvalidRequest if no snapshot covers the removed events,
         because the stream could then no longer be aggregated. `require_snapshot=False` turns this check off.
+
+        `archive` names an archive directory in the node's configuration. Events are removed only after they are stored
+        there, and in the archive of each retention policy that matches the stream. Raises Unavailable if that fails.
         """
 
     async def scavenge_matching(
@@ -391,6 +395,7 @@ class Streams(Protocol):
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> ScavengedStreams:
         """Call `scavenge` for each stream whose id matches `pattern`, in order of id.
 
@@ -669,6 +674,7 @@ class Retention(Protocol):
         max_age_ms: int | None = None,
         max_count: int | None = None,
         max_bytes: int | None = None,
+        archive: str | None = None,
     ) -> RetentionPlan:
         """Limit the age, number and total size of the events in each stream that matches `pattern`.
 
@@ -682,6 +688,8 @@ class Retention(Protocol):
         - The age and number limits keep the events after a stream's latest snapshot, so that the stream can still be
           aggregated. This protection ends if there are more than 10,000 such events.
         - The size limit applies regardless of snapshots.
+        - `archive` names an archive directory in the configuration of every node. Events of the matching streams are
+          then removed only after they are stored there, whichever policy or call removes them.
         """
 
     async def get(self, name: str) -> RetentionPlan:

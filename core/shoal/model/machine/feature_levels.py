@@ -49,6 +49,8 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "An append with skip_known stores only the events whose ids are new to the stream.",
         "A value alarm can compare with a text, and a silent alarm can be limited to event types.",
         "Each alarm is saved separately, and the waiting periods of disk, lag and away alarms survive restarts.",
+        "Retention and `shoal scavenge` can write events to an archive before they remove them.",
+        "Causation ids and correlation ids are indexed. Existing events are added to the index in the background.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -83,6 +85,9 @@ SKIP_KNOWN: Final = 3
 
 SEPARATE_ALARMS: Final = 3
 """From this level on, each alarm is stored separately from the others, and may use fields that level 2 lacks."""
+
+ARCHIVES: Final = 3
+"""From this level on, a retention policy can name an archive."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):
