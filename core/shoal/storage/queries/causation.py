@@ -96,3 +96,8 @@ class StoreLookups:
                 for bucket in {hash(pair) % _BUCKETS for pair in related_ids(metadata, media_type).items()}:
                     buckets[bucket].append(position)
         return buckets
+
+
+def causation_lookups(connection: apsw.Connection, view: ScanView) -> StoreLookups:
+    """Return the lookups by event id and by related id. They are valid until the query ends."""
+    return StoreLookups(connection, view)
