@@ -10,6 +10,8 @@ from shoal_host.bench.scenarios import (
     acceleration,
     acks,
     backup,
+    causation,
+    export,
     footprint,
     http,
     idle,
@@ -62,6 +64,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("removal", "appends while many old events are removed", removal.rows),
         Scenario("accel", "the native and the pure versions of shoal.accel", acceleration.modules),
         Scenario("aggregate", "the aggregate of a long stream over HTTP", acceleration.long_aggregate),
+        Scenario("causation", "a chain of causes in a small and a large store", causation.chain),
+        Scenario("export", "export and import, compared with reading and appending", export.rows),
         Scenario(
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows
         ),

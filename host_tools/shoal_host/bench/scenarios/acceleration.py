@@ -41,10 +41,10 @@ async def modules(bench: Bench) -> list[Row]:
         if not is_native:
             rows.append(Row(name, what, problem="its native library is missing: see docs/acceleration.md"))
             continue
-        fast, pure = (Spread.of(phase[side][name][2] * 1e6 for phase in phases) for side in (0, 1))
+        fast, pure = (Spread.of(1 / phase[side][name][2] for phase in phases) for side in (0, 1))
         ratio = Ratio(fast.median / pure.median, "the pure version", pure.median)
-        target = at_least(f"{_FASTER}x as fast as that", 1 / ratio.value, _FASTER)
-        rows.append(Row(name, what, "us", fast, ratio, (target,)))
+        target = at_least(f"{_FASTER}x as fast as that", ratio.value, _FASTER)
+        rows.append(Row(name, what, "calls/s", fast, ratio, (target,)))
     return rows
 
 
@@ -106,7 +106,9 @@ async def long_aggregate(bench: Bench) -> list[Row]:
     directory, events, port = bench.fresh("aggregate"), bench.sizes.large_events, free_port()
     data_dir, took_s, appends_s = directory / "data", list[float](), list[float]()
     await call(type(None), fill_meter, str(data_dir), events)
-    plain_us = await call(float, fold_pages, str(data_dir), max(1, events // 10), environ=os.environ | _PURE)
+    plain_rate = await call(
+        float, fold_pages, str(data_dir), max(1, events // 10), environ=os.environ | _PURE
+    )
     async with (
         shoald(data_dir, port) as pid,
         shoal.connect(f"http://127.0.0.1:{port}", timeout_ms=600_000) as store,
@@ -126,15 +128,15 @@ async def long_aggregate(bench: Bench) -> list[Row]:
             appends_s.append(time.perf_counter() - began)
         await folding
     bench.done_with(directory)
-    each_us, p99_ms = Spread.of(s * 1e6 / events for s in took_s), percentile(appends_s, 99) * 1000
+    rate, p99_ms = Spread.of(events / s for s in took_s), percentile(appends_s, 99) * 1000
     targets = (
-        at_least(f"{_FASTER}x as fast as that", plain_us / each_us.median, _FASTER),
+        at_least(f"{_FASTER}x as fast as that", rate.median / plain_rate, _FASTER),
         at_most("20 MB more than for a tenth of the events", grown_mb, 20),
         at_most("p99 of an append meanwhile 50 ms", p99_ms, 50),
     )
-    ratio = Ratio(each_us.median / plain_us, "reading pages and folding in Python", plain_us)
-    what = f"aggregate {events:,} events of four fields over HTTP, per event"
-    return [Row("aggregate", what, "us", each_us, ratio, targets, {"seconds": Spread.of(took_s)})]
+    ratio = Ratio(rate.median / plain_rate, "reading pages and folding in Python", plain_rate)
+    what = f"aggregate {events:,} events of four fields over HTTP"
+    return [Row("aggregate", what, "events/s", rate, ratio, targets, {"seconds": Spread.of(took_s)})]
 
 
 async def fill_meter(directory: str, events: int) -> None:
@@ -146,11 +148,11 @@ async def fill_meter(directory: str, events: int) -> None:
 
 
 async def fold_pages(directory: str, events: int) -> float:
-    """Return the microseconds per event of reading whole events and folding them. Runs in a child process."""
+    """Return the events per second of reading whole events and folding them. Runs in a child process."""
     from shoal.aggregator import foldl
 
     async with shoal.open(data_dir=Path(directory)) as store:
         began, state = time.perf_counter(), dict[str, Any]()
         for start in range(0, events, 1_000):
             state = foldl(await store.streams.read(_STREAM, start, min(1_000, events - start)), state)
-        return (time.perf_counter() - began) * 1e6 / events
+        return events / (time.perf_counter() - began)

@@ -1,0 +1,48 @@
+"""Checks that following a chain of causes does not become slower as a store grows."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import Final
+
+import shoal
+from shoal.types import ANY_VERSION, NewEvent
+from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
+
+_DEPTH: Final = 1_000
+_REPEATS: Final = 15
+
+
+async def chain(bench: Bench) -> list[Row]:
+    """Read a chain whose events are spread evenly over a small store, and over one that is ten times as large."""
+    events = bench.sizes.large_events
+    depth = min(_DEPTH, events // 100)
+    small, large = map(Spread.of, await bench.run_job(list[list[float]], chain_ms, events, depth))
+    ratio = Ratio(large.median / small.median, f"among {events // 10:,}", small.median)
+    targets = (at_most("100 ms", large.median, 100), at_most("1.5x that", ratio.value, 1.5))
+    return [
+        Row("causation", f"a chain of depth {depth:,} among {events:,} events", "ms", large, ratio, targets)
+    ]
+
+
+async def chain_ms(directory: str, events: int, depth: int) -> list[list[float]]:
+    """Fill both stores, reopen them, and time the chain in each alternately. Runs in a child process."""
+    paths = (Path(directory) / "small", Path(directory) / "large")
+    for path, size in zip(paths, (events // 10, events), strict=True):
+        async with shoal.open(data_dir=path) as store:
+            for link in range(depth):
+                cause = {"causation_id": f"link-{link - 1}"} if link else {}
+                batch = [NewEvent("measured", {"number": number}) for number in range(size // depth - 1)]
+                batch.append(NewEvent("reacted", {}, metadata=cause, event_id=f"link-{link}"))
+                await store.streams.append(f"stream-{link % 50}", ANY_VERSION, batch)
+    found: list[list[float]] = [[], []]
+    async with shoal.open(data_dir=paths[0]) as small, shoal.open(data_dir=paths[1]) as large:
+        for store, took_ms in [*zip((small, large), found, strict=True)] * _REPEATS:
+            began = time.perf_counter()
+            length = len((await store.causation.get_chain(f"link-{depth - 1}")).events)
+            took_ms.append((time.perf_counter() - began) * 1000)
+            if length != depth:
+                raise RuntimeError(f"the chain has {length} events instead of {depth}")
+    return found
