@@ -36,7 +36,7 @@ def configuration() -> str:
 
     def shown(key: Key) -> str:
         value: Any = key.default
-        if value is None or value == ():
+        if value in (None, (), {}):
             return ""
         return f"`{','.join(map(str, value)) if isinstance(value, tuple) else value}`"
 

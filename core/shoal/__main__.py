@@ -17,7 +17,7 @@ from shoal.system.safe_output import forget_unprinted, open_standard_files, prin
 from shoal.system.text_files import read_text
 from shoal.system.utf8_mode import use_utf8
 
-_REPEATED = frozenset({"store", "seeds"})
+_REPEATED = frozenset({"store", "seeds", "archives"})
 _EPILOG = """\
 Each option can also be set as an environment variable (SHOAL_DATA_DIR, ...) or as a key in the TOML file (data_dir).
 The command line takes precedence over the environment, and the environment over the file. All options are optional.
@@ -91,7 +91,7 @@ def _read_file(path: str) -> str:
 
 def _help(key: Key) -> str:
     default = key.default
-    if default in (None, ()):
+    if default in (None, (), {}):
         return key.doc
     shown = ",".join(map(str, default)) if isinstance(default, tuple) else str(default)
     return f"{key.doc} (default: {shown})".replace("%", "%%")

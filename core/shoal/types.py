@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, Final, Literal, Self
+from typing import ClassVar, Any, Final, Literal, Self
 from uuid import UUID
 
 import msgspec
@@ -397,11 +397,19 @@ class ScavengedStreams(msgspec.Struct, frozen=True):
     next: str | None
 
 
+ARCHIVE_NAME = r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
+"""The regular expression for the name of an archive."""
+ARCHIVES_MAX = 16
+"""The maximum number of archives in a node's configuration."""
+
+
 class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Limits the age, number and total size of the events in each stream that matches `pattern`.
 
     A limit of None does not apply. The last event of a stream always stays.
     """
+
+    archive: ClassVar[str | None] = None
 
     name: str
     pattern: str
@@ -410,12 +418,19 @@ class RetentionPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_bytes: int | None = None
 
 
-class RetentionPlan(RetentionPolicy, frozen=True, forbid_unknown_fields=False, kw_only=True):
+class ArchivingPolicy(RetentionPolicy, frozen=True):
+    """A retention policy that names an `archive`. Its streams lose events only after the events are stored there."""
+
+    # This is not a field of `RetentionPolicy`, because earlier releases refuse a policy with an unknown field.
+    archive: str | None = None  # type: ignore[misc]
+
+
+class RetentionPlan(ArchivingPolicy, frozen=True, forbid_unknown_fields=False, kw_only=True):
     """A retention policy and the effect of enforcing it now.
 
     - `streams`, `events`, `bytes`: the amounts affected.
     - `age_counts`: whether the age limit is in effect. This requires a clock that has been synchronised for 24 hours.
-    - `notes`: why removal by age is delayed or blocked.
+    - `notes`: why removal by age is delayed or blocked, or why the archive cannot be written.
     - `overrules`: more lenient policies that match some of the same streams. This policy takes precedence there.
     - `overruled_by`: stricter policies that match some of the same streams, and take precedence there.
     """

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import Iterator
+from contextlib import contextmanager
 from urllib.parse import quote
 
 import msgspec
@@ -11,17 +13,33 @@ from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS
 from shoal.client.transport import HttpTransport, Request
-from shoal.model.machine.retention_policies import check_policy, with_conflicts
+from shoal.errors import InvalidRequest
+from shoal.model.machine.retention_policies import check_policy, with_archive, with_conflicts
 from shoal.store.api import Retention
 from shoal.types import RetentionPlan, RetentionPolicy
 
 
 class _Policies(msgspec.Struct):
     policies: list[RetentionPolicy]
+    archives: dict[str, str] = {}
 
 
 class _Conflicts(msgspec.Struct):
     overrules: list[str] | None = None
+
+
+@contextmanager
+def explaining_old_nodes() -> Iterator[None]:
+    """Add the remedy when a node of an earlier release refuses `archive`. Such a node refuses every unknown field."""
+    try:
+        yield
+    except InvalidRequest as error:
+        if "unknown field `archive`" not in error.detail:
+            raise
+        raise InvalidRequest(
+            "this node's release has no archives, so nothing was changed: update it, and run `shoal cluster confirm`",
+            pointer="archive",
+        ) from error
 
 
 class RemoteRetention(Retention):
@@ -38,14 +56,16 @@ class RemoteRetention(Retention):
         max_age_ms: int | None = None,
         max_count: int | None = None,
         max_bytes: int | None = None,
+        archive: str | None = None,
     ) -> RetentionPlan:
         named = pattern if name is None else name
-        policy = check_policy(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), BOUNDLESS)
+        policy = check_policy(with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive), BOUNDLESS)
         fields = msgspec.structs.asdict(policy)
         del fields["name"]
         body = wire.plain_body(fields)
         request = Request("PUT", _path(named), Effect.KEYED, body=body.raw, content_type=body.content_type)
-        return await self._plan(request)
+        with explaining_old_nodes():
+            return await self._plan(request)
 
     async def get(self, name: str) -> RetentionPlan:
         return await self._plan(Request("GET", _path(name)))
@@ -58,9 +78,8 @@ class RemoteRetention(Retention):
         return plan
 
     async def list(self) -> builtins.list[RetentionPolicy]:
-        return wire.decode(
-            (await self._transport.call(Request("GET", "/retention"))).body, _Policies
-        ).policies
+        listed = wire.decode((await self._transport.call(Request("GET", "/retention"))).body, _Policies)
+        return [with_archive(each, listed.archives.get(each.name)) for each in listed.policies]
 
     async def remove(self, name: str) -> None:
         await self._transport.call(Request("DELETE", _path(name), Effect.ONCE))

@@ -12,6 +12,7 @@ import msgspec
 from shoal.base.ids import EventIds, unpack
 from shoal.client import wire
 from shoal.client.http_request import Reply
+from shoal.client.retention import explaining_old_nodes
 from shoal.client.retry import Effect
 from shoal.client.selections import (
     BOUNDLESS,
@@ -148,6 +149,7 @@ class RemoteStreams(Streams):
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> Scavenged:
         check_stream_id(stream_id, BOUNDLESS)
         fields = _removal_fields(
@@ -157,6 +159,7 @@ class RemoteStreams(Streams):
             require_snapshot=require_snapshot,
             force=force,
             dry_run=dry_run,
+            archive=archive,
         )
         events = size = 0
         while True:
@@ -179,6 +182,7 @@ class RemoteStreams(Streams):
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> ScavengedStreams:
         check_stream_id(pattern, BOUNDLESS, "pattern")
         fields = _removal_fields(
@@ -188,6 +192,7 @@ class RemoteStreams(Streams):
             require_snapshot=require_snapshot,
             force=force,
             dry_run=dry_run,
+            archive=archive,
         )
         fields["limit"] = limit
         streams: dict[str, Scavenged] = {}
@@ -207,7 +212,8 @@ class RemoteStreams(Streams):
     ) -> wire.T:
         body = wire.plain_body({name: value for name, value in fields.items() if value is not None})
         request = Request("POST", path, Effect.KEYED, params, body=body.raw, content_type=body.content_type)
-        return wire.decode((await self._transport.call(request)).body, result_type)
+        with explaining_old_nodes():
+            return wire.decode((await self._transport.call(request)).body, result_type)
 
     # -- one stream ------------------------------------------------------------------------------
 
@@ -452,7 +458,7 @@ def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write])
 
 
 def _removal_fields(
-    before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool
+    before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool | str | None
 ) -> dict[str, Any]:
     """Return the body fields of a scavenge request. Raises InvalidRequest."""
     time = None if before is None else as_sent(parse_timestamp(before, "before"))

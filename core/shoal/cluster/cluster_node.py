@@ -124,6 +124,7 @@ class ClusterNode:
             now_ms=node.dependencies.clock.monotonic_ms,
         )
         node.feature_level.others = self.members.feature_levels
+        node.archives.others = self.members.archives
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
         self.watch = ClusterMonitor(
             node.driver,
@@ -266,6 +267,7 @@ class ClusterNode:
             LATEST_LEVEL,
             self.members.known_addresses(),
             self.stale_members.instance,
+            tuple(self.config.archives),
         )
 
     def _on_refused(self, node_id: str, refusal: Refusal) -> None:

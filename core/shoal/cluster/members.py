@@ -290,6 +290,14 @@ class Membership:
         """Map each other member to the highest feature level that it supports, or to 0 if it has not connected."""
         return {m.node_id: self._level_of(m) for m in self.configuration.members if m.node_id != self.own_id}
 
+    def archives(self) -> dict[str, tuple[str, ...] | None]:
+        """Map each other member that can lead to the names of its archives, or to None if it has not connected."""
+        return {
+            m.node_id: self.discovered[m.node_id].hello.archives if self._level_of(m) else None
+            for m in self.configuration.members
+            if m.node_id != self.own_id and not m.witness
+        }
+
     def _level_of(self, member: Member) -> int:
         seen = self.discovered.get(member.node_id)
         current = seen is not None and seen.hello.incarnation == member.incarnation

@@ -21,6 +21,7 @@ from shoal.config.converters import (
     parse_toml,
     several,
     to_address,
+    to_archives,
     to_boolean,
     to_origin,
     to_path,
@@ -199,6 +200,13 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "NAME",
     ),
     Key("agent_socket", to_path, "Unix socket of the board's agent; firmware images set it", metavar="FILE"),
+    Key(
+        "archives",
+        to_archives,
+        "named directory to which events can be archived before they are removed",
+        "--archive",
+        "NAME=DIR",
+    ),
     Key("storage.segment_bytes", whole(64 * 1024, 2**30), "size of a journal segment"),
     Key(
         "storage.reserve_bytes",
@@ -274,7 +282,7 @@ _STORE_ALIASES: Final = {"id": "name", "timeout": "timeout_ms"}
 _BY_NAME: Final = {name: key for key in CONFIGURATION for name in (key.path, key.alias) if name}
 _SECTIONS: Final = frozenset(key.path.split(".")[0] for key in CONFIGURATION if "." in key.path)
 _CLIENTS_VARIABLES = ("SHOAL_URL", "SHOAL_TOKEN", "SHOAL_TOKEN_FILE", "SHOAL_CA_FILE", "SHOAL_NOTIFY")
-_OTHER_VARIABLES: Final = frozenset({CONFIG_FILE_VARIABLE, *_CLIENTS_VARIABLES})
+_OTHER_VARIABLES: Final = frozenset({CONFIG_FILE_VARIABLE, "SHOAL_PURE", *_CLIENTS_VARIABLES})
 
 Values = dict[str, Any]
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from shoal.base.address import split_address
 from shoal.errors import ConfigError
 from shoal.system.text_files import foreign_character
+from shoal.types import ARCHIVE_NAME, ARCHIVES_MAX
 
 Converter = Callable[[Any], Any]
 _TOML_HINTS: Final = {
@@ -95,6 +96,20 @@ def to_path(value: Any) -> Path:
     if text.startswith("~"):
         raise ValueError("write the path without '~', which only a shell expands")
     return Path(text)
+
+
+def to_archives(value: Any) -> dict[str, Path]:
+    """Convert a table of directories by name, or texts of the form NAME=DIR in a list or separated by commas."""
+    if isinstance(value, Mapping):
+        pairs = [*value.items()]
+    else:
+        texts = value if isinstance(value, list | tuple) else to_text(value).split(",")
+        pairs = [to_text(text).partition("=")[::2] for text in texts]
+    if not all(re.fullmatch(ARCHIVE_NAME, name) and path for name, path in pairs):
+        raise ValueError("write NAME=DIR, such as usb=/mnt/usb, with letters, digits, '_' and '-' in the name")
+    if not len(pairs) == len(dict(pairs)) <= ARCHIVES_MAX:
+        raise ValueError(f"write at most {ARCHIVES_MAX} archives, each with its own name")
+    return {name: to_path(path) for name, path in pairs}
 
 
 def to_address(value: Any) -> str:

@@ -110,6 +110,7 @@ class Config(msgspec.Struct, frozen=True):
     http: HttpConfig = HttpConfig()
     discovery: DiscoveryConfig = DiscoveryConfig()
     agent_socket: Path | None = None
+    archives: dict[str, Path] = {}
 
     def store(self, name: str) -> StoreSettings:
         """Return the effective settings of the store `name`, even if the configuration does not list that store."""

@@ -84,7 +84,8 @@ class BoardClock(msgspec.Struct, frozen=True):
 class Health(msgspec.Struct, frozen=True):
     """The health of the board. `level` is the worst rating among memory, disk and temperatures.
 
-    `conflict` describes a node identity conflict, as in `GET /v1/cluster`. `problems` comes from the board's firmware.
+    `conflict` describes a node identity conflict, as in `GET /v1/cluster`. `problems` lists what the board's firmware
+    reports, and why archives cannot be written.
     """
 
     level: Level

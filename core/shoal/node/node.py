@@ -23,6 +23,7 @@ from shoal.consensus.log_io import read_start, require_only_member, write_first_
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
+from shoal.node.archives import NodeArchives
 from shoal.node.clock_watch import ClockWatch
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
@@ -82,6 +83,7 @@ class Node:
         """A received copy of another node's databases, if any, which replaces the local ones when this node closes."""
         self._threads = Threads(config, dependencies)
         self.helper = self._threads.helper
+        self.archives = NodeArchives(config.archives, dependencies)
         self._clock_watch = ClockWatch(dependencies.clock, config.data_dir, self.helper)
 
     # -- opening ---------------------------------------------------------------------------------
@@ -249,6 +251,7 @@ class Node:
             clock_state=self._clock_watch.state,
             leadership=self.leadership,
             vfs=self.dependencies.vfs,
+            archives=self.archives,
             failed=self.fail,
             history=lambda made: history_id(self.driver.core.configuration, cluster_id, made),
         )
@@ -390,6 +393,11 @@ class Node:
             "uptime_s": round(time.monotonic() - self._started_at, 3),
         }
 
+    async def archive_problems(self) -> list[str]:
+        """Return why archives cannot be written, including those that a policy needs and this node lacks."""
+        policies = (each for memory in self.sequencer.decider.stores.values() for each in memory.state.policies)
+        return await self.archives.problems({each.archive for each in policies if each.archive is not None})
+
     async def count_lags(self) -> None:
         """Recompute the subscription lags that `stats` reports."""
         await asyncio.gather(*(store.subscriptions.count_lags() for store in self.stores.values()))
@@ -462,6 +470,7 @@ class Node:
         broken = self.failed.done()
         self.driver.stop()
         self._stores.close()
+        self.archives.close()
         self._writer.stop()
         await self._threads.stop(partial(self._finish, commit=not broken))
         for name in self.stores:

@@ -22,6 +22,7 @@ from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.engine.writer import Writer
 from shoal.storage.queries import queries
 from shoal.storage.tables.oversized import storable
+from shoal.store.common.archives import Archives
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import Leadership, StoreContext
 from shoal.store.pipeline.sequencer import Sequencer
@@ -49,6 +50,7 @@ class Stores:
         clock_state: Callable[[], ClockState],
         leadership: Leadership,
         vfs: str | None,
+        archives: Archives,
         failed: Callable[[BaseException], None],
         history: Callable[[int], str],
     ) -> None:
@@ -63,6 +65,7 @@ class Stores:
         self._clock_state = clock_state
         self._leadership = leadership
         self._vfs = vfs
+        self._archives = archives
         self._failed = failed
         self._history = history
         self._open: dict[str, LocalStore] = {}
@@ -229,6 +232,7 @@ class Stores:
             leadership=self._leadership,
             parked=partial(self._parked, name),
             history=partial(self._history, created_index),
+            archives=self._archives,
             clock_state=self._clock_state,
         )
         self._readers[name], self._contexts[name] = readers, context

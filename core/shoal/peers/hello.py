@@ -10,6 +10,7 @@ from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.addresses import ADDRESSES_MAX
 from shoal.security.certificates import Subject
 from shoal.system.hardware import DIGEST_BYTES, SERIALS_MAX
+from shoal.types import ARCHIVES_MAX
 
 PROTOCOL_VERSION: Final = 1
 _TEXT_MAX: Final = 256
@@ -74,6 +75,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     - `empty` is true if the sender has no data yet.
     - `feature_level` is the latest level that the sender's release supports.
     - `known` lists `HOST:PORT` addresses of other nodes of the cluster. Earlier releases neither send nor read it.
+    - `archives` lists the names of the archives in the sender's configuration.
     """
 
     version: int
@@ -86,6 +88,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     feature_level: int
     known: tuple[str, ...] = ()
     life: ProcessInstance = ProcessInstance()
+    archives: tuple[str, ...] = ()
 
 
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag="welcome"):
@@ -160,11 +163,12 @@ def objection_to(hello: Hello, subject: Subject) -> Refusal | None:
 
 
 def _sane(hello: Hello) -> bool:
-    texts = (hello.url, *hello.addresses, *hello.known)
+    texts = (hello.url, *hello.addresses, *hello.known, *hello.archives)
     return (
         0 < len(hello.incarnation) <= _INCARNATION_BYTES_MAX
         and len(hello.addresses) <= ADDRESSES_MAX
         and len(hello.known) <= KNOWN_MAX
+        and len(hello.archives) <= ARCHIVES_MAX
         and all(len(text) <= _TEXT_MAX and text.isprintable() for text in texts)
         and 0 <= hello.feature_level < 2**31
         and all(len(run) <= _RUN_BYTES_MAX for run in (hello.life.run, *dict(hello.life.starts).values()))

@@ -10,16 +10,17 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
-from shoal.model.machine.commands import RemoveRetention, SetRetention
+from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS
-from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
+from shoal.model.machine.retention_policies import archives_of, check_policy, with_archive, end_behind_snapshot, with_conflicts
 from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import EARLIEST_US, Exact
 from shoal.store.api import Retention
+from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import backlogs
-from shoal.store.streams.scavenging import first_retained
+from shoal.store.streams.scavenging import first_retained, require_archive
 from shoal.store.streams.stream_reads import live_head
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
@@ -27,6 +28,8 @@ from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 INTERVAL_S: Final = 10.0
 PAUSE_FACTOR: Final = 20
 """The pause after an evaluation of the policies is at least this many times as long as the evaluation took."""
+PAUSE_MAX_S: Final = 600.0
+"""The longest pause. An evaluation that waits for a slow archive must not suspend retention for hours."""
 MIN_EVENTS: Final = 1_000
 MIN_FRACTION: Final = 16
 """To save disk writes, removal is deferred until MIN_EVENTS events or 1/MIN_FRACTION of a stream can go."""
@@ -73,17 +76,20 @@ class LocalRetention(Retention):
         max_age_ms: int | None = None,
         max_count: int | None = None,
         max_bytes: int | None = None,
+        archive: str | None = None,
     ) -> RetentionPlan:
         context = self._context
         named = pattern if name is None else name
         policy = check_policy(
-            RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), context.limits
+            with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive), context.limits
         )
         if context.leadership.feature_level < CUTS:
             raise InvalidRequest(
                 f"retention needs feature level {CUTS}: confirm it with `shoal cluster confirm`"
             )
-        await context.submit(SetRetention(context.name, policy), policy.name, 0)
+        if archive is not None:
+            require_archive(context, archive, everywhere=True)
+        await context.submit(retention_command(context.name, policy), policy.name, 0)
         return await self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
@@ -104,7 +110,9 @@ class LocalRetention(Retention):
         streams = events = size = blocked = 0
         reason = None if policy.max_age_ms is None else waiting_reason(clock)
         notes = [] if reason is None else [reason]
+        archives = set() if policy.archive is None else {policy.archive}
         async for found in self._surpluses(policy, before_us):
+            archives |= archives_of(self._context.memory.state.policies, found.stream_id)
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
@@ -115,12 +123,14 @@ class LocalRetention(Retention):
                         notes.append(f"old events of {found.stream_id!r} stay because {reason}")
         if blocked > NOTES_MAX:
             notes.append(f"old events also stay in {blocked - NOTES_MAX:,} more streams")
+        notes += filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
         plan = RetentionPlan(
             policy.name,
             policy.pattern,
             policy.max_age_ms,
             policy.max_count,
             policy.max_bytes,
+            policy.archive,
             streams=streams,
             events=events,
             bytes=size,
@@ -226,7 +236,7 @@ class LocalRetention(Retention):
                 _log.error("retention of store %s failed", self._context.name, exc_info=error)
             elif not error.retryable:
                 _log.warning("retention of store %s: %s", self._context.name, error)
-        pause_s = max(INTERVAL_S, PAUSE_FACTOR * self._took_s)
+        pause_s = max(INTERVAL_S, min(PAUSE_MAX_S, PAUSE_FACTOR * self._took_s))
         self._timer = self._loop.call_later(pause_s, self._poll)
 
     async def _remove_old(self) -> None:
@@ -240,6 +250,7 @@ class LocalRetention(Retention):
         """Remove the events that are beyond a policy's limits, and return how many were removed."""
         removed, now_s = 0, self._loop.time()
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
+        failed: set[str] = set()
         for policy in self._context.memory.state.policies:
             async for stream_id, found, _ in self._surpluses(policy, self._before_us(policy)):
                 events = found.end - found.first
@@ -248,10 +259,17 @@ class LocalRetention(Retention):
                 )
                 if not events or not is_worthwhile or (stream_id in self._held and not force):
                     continue
-                with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                if failed & archives_of(self._context.memory.state.policies, stream_id):
+                    continue
+                try:
                     done = await self._streams.scavenge(
                         stream_id, before_version=found.end, require_snapshot=False, force=force
                     )
+                except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                    continue
+                except ArchiveUnavailable as error:  # health reports it, and streams without this archive go on
+                    failed.add(error.facts["archive"])
+                else:
                     removed += done.events
                     if done.held_by:
                         self._held[stream_id] = now_s + HELD_S

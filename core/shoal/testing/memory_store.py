@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds, pack
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import Ambiguous, NotFound, StreamNotFound, StreamTombstoned, Timeout
+from shoal.errors import InvalidRequest, Ambiguous, NotFound, StreamNotFound, StreamTombstoned, Timeout
 from shoal.model.machine.commands import (
     CutStream,
     DeleteSnapshots,
@@ -264,10 +264,12 @@ class MemoryStreams(InProcessStreams):
         force: bool = False,  # noqa: ARG002 - there are no subscriptions
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> Scavenged:
         check_stream_id(stream_id, self._limits)
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
+        self._check_archive(archive)
         head = self._head(stream_id)
         recent = None
         if before is not None:
@@ -365,7 +367,10 @@ class MemoryRetention(Retention):
         max_age_ms: int | None = None,
         max_count: int | None = None,
         max_bytes: int | None = None,
+        archive: str | None = None,
     ) -> RetentionPlan:
+        if archive is not None:
+            raise InvalidRequest("this store has no archives", pointer="archive")
         named = pattern if name is None else name
         policy = check_policy(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), self._limits)
         await self._memory.run(SetRetention(self._memory.name, policy))

@@ -16,7 +16,7 @@ import msgspec
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.time.corrections import Correction
 from shoal.security.tokens import Token
-from shoal.types import Beginning, Condition, RetentionPolicy, SubscriptionOptions, SubscriptionType
+from shoal.types import ArchivingPolicy, Beginning, Condition, RetentionPolicy, SubscriptionOptions, SubscriptionType
 
 CODEC_VERSION = 1
 
@@ -320,6 +320,19 @@ class SetRetention(_Logged, frozen=True, tag=20):
     policy: RetentionPolicy
 
 
+class SetArchivingRetention(SetRetention, frozen=True, tag=24):
+    """A `SetRetention` whose policy names an archive. Requires feature level 3."""
+
+    policy: ArchivingPolicy
+
+
+def retention_command(store: str, policy: RetentionPolicy) -> SetRetention:
+    """Return the simplest command that sets the policy."""
+    if isinstance(policy, ArchivingPolicy):
+        return SetArchivingRetention(store, policy)
+    return SetRetention(store, policy)
+
+
 class RemoveRetention(_Logged, frozen=True, tag=21):
     """Remove a retention policy. From feature level 2 on."""
 
@@ -357,6 +370,7 @@ Command = (
     | CutStream
     | CorrectTimes
     | SetRetention
+    | SetArchivingRetention
     | RemoveRetention
 )
 

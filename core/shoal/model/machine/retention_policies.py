@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import Any, Final
 
 import msgspec
 
-from shoal.base.wildcard import overlap
+from shoal.base.wildcard import compile_wildcard, overlap
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name, check_text
-from shoal.types import MAX_VERSION, Limits, RetentionPlan, RetentionPolicy, Snapshot
+from shoal.types import ARCHIVE_NAME, MAX_VERSION, ArchivingPolicy, Limits, RetentionPlan, RetentionPolicy, Snapshot
 
 MOST: Final = 100
 """The maximum number of policies in one store."""
@@ -33,7 +34,35 @@ def check_policy(policy: RetentionPolicy, limits: Limits) -> RetentionPolicy:
     for name, limit in given.items():
         if limit is not None:
             _check_limit(name, limit)
+    check_archive(policy.archive)
     return policy
+
+
+def check_archive(name: object) -> None:
+    """Raise InvalidRequest unless `name` is None or can be the name of an archive."""
+    if name is not None and not (isinstance(name, str) and re.fullmatch(ARCHIVE_NAME, name)):
+        raise InvalidRequest(
+            "archive must be the NAME of a directory in the node's configuration (shoald --archive NAME=DIR), such as "
+            "usb, and not a path",
+            pointer="archive",
+        )
+
+
+def with_archive(policy: RetentionPolicy, archive: str | None) -> RetentionPolicy:
+    """Return the policy with this archive. Without one, the result has the form that earlier releases can read."""
+    fields = (policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes)
+    return RetentionPolicy(*fields) if archive is None else ArchivingPolicy(*fields, archive)
+
+
+def archives_of(policies: Sequence[RetentionPolicy], stream_id: str) -> set[str]:
+    """Return the archives that must hold a stream's events before they are removed."""
+    return {
+        each.archive
+        for each in policies
+        if each.archive is not None
+        and each.pattern.startswith(SYSTEM_PREFIX) == stream_id.startswith(SYSTEM_PREFIX)
+        and compile_wildcard(each.pattern)(stream_id)
+    }
 
 
 def _check_limit(name: str, limit: Any) -> None:

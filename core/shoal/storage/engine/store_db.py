@@ -49,7 +49,8 @@ from shoal.storage.tables.schema import CORRECTIONS, STORE_MIGRATIONS
 from shoal.storage.tables.sizes_db import BLOCK, add_sizes, forget_sizes
 from shoal.storage.tables.subscriptions_db import SubscriptionsDb
 from shoal.storage.tables.time_index import add_blocks, lacks_blocks
-from shoal.types import RetentionPolicy
+from shoal.model.machine.retention_policies import with_archive
+from shoal.types import ArchivingPolicy
 
 _EVENT_COLUMNS = (
     "position, stream, version, type, event_id, own_id, epoch_us, reading_us, data, content_type, metadata, "
@@ -64,7 +65,7 @@ _MANY_EVENTS = {
 }
 _STATE = ("position", "epoch_us", "deleted_ids", "policies")
 _encode_policies = msgspec.msgpack.encode
-_decode_policies = msgspec.msgpack.Decoder(tuple[RetentionPolicy, ...]).decode
+_decode_policies = msgspec.msgpack.Decoder(tuple[ArchivingPolicy, ...]).decode
 _CACHED_NAMES = 20_000
 RECLAIM_ROWS = 2_000
 
@@ -117,7 +118,7 @@ class StoreDb:
             int(meta.get("epoch_us", 0)),
             int(meta.get("deleted_ids", 0)),
             decode_corrections(meta.get(CORRECTIONS)),
-            _decode_policies(meta["policies"]) if "policies" in meta else (),
+            tuple(with_archive(each, each.archive) for each in _decode_policies(meta["policies"])) if "policies" in meta else (),
         )
 
     @property

@@ -13,6 +13,7 @@ from shoal.errors import InvalidRequest, NoLeader, NotFound, OtherHistory, Shoal
 from shoal.model.machine.commands import Command
 from shoal.model.reads.query import check_reached
 from shoal.model.time.steady_time import ClockState
+from shoal.store.common.archives import Archives
 from shoal.store.common.ports import Queries, Reader
 from shoal.store.common.scan_limiter import ReadLimiter
 from shoal.store.pipeline.sequencer import Sequencer
@@ -81,6 +82,7 @@ class StoreContext:
         leadership: Leadership,
         parked: Callable[[], Mapping[str, int]],
         history: Callable[[], str],
+        archives: Archives,
         clock_state: Callable[[], ClockState] = ClockState,
     ) -> None:
         self.name = name
@@ -96,6 +98,7 @@ class StoreContext:
         """Returns how many parked events the database has for each subscription."""
         self.history = history
         """Returns the current value of `Store.history`, an id that changes whenever the store may have lost events."""
+        self.archives = archives
         self.clock_state = clock_state
         """Returns the node's clock reading, and how reliable that reading is."""
         self.folds = ReadLimiter(

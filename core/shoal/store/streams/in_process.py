@@ -8,6 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 from shoal.base.ids import EventIds
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import (
+    InvalidRequest,
     NotFound,
     StreamNotFound,
     StreamTombstoned,
@@ -160,14 +161,17 @@ class InProcessStreams(Streams):
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> ScavengedStreams:
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
+        self._check_archive(archive)
         done: list[Scavenged] = []
         uncovered: list[str] = []
         events = visited = 0
         async for stream_id in self._matching(pattern, start):
-            if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE):
+            slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
+            if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
                 return ScavengedStreams(done, uncovered, stream_id)
             visited += 1
             try:
@@ -180,6 +184,7 @@ class InProcessStreams(Streams):
                     force=force,
                     limit=None if limit is None or dry_run else limit - events,
                     dry_run=dry_run,
+                    archive=archive,
                 )
             except (StreamNotFound, StreamTombstoned):  # the stream was deleted during the call
                 continue
@@ -192,6 +197,11 @@ class InProcessStreams(Streams):
             if result.left:
                 return ScavengedStreams(done, uncovered, stream_id)
         return ScavengedStreams(done, uncovered, None)
+
+    def _check_archive(self, name: str | None) -> None:
+        """Raise InvalidRequest unless `name` is None or an archive that this store can use."""
+        if name is not None:
+            raise InvalidRequest("this store has no archives", pointer="archive")
 
     async def _matching(self, pattern: str, start: str | None) -> AsyncIterator[str]:
         """Yield the ids of the streams that match `pattern` in ascending order, beginning with `start`."""

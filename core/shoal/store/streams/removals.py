@@ -25,6 +25,8 @@ from shoal.types import (
 
 STREAMS_AT_ONCE: Final = 200
 """The most streams that `scavenge_matching` visits when given a `limit`, so that it returns in time."""
+ARCHIVED_STREAMS_AT_ONCE: Final = 10
+"""The most streams that such a call archives. Each needs several syncs, which are slow on USB sticks."""
 
 MAX_CLOCK_LAG_US: Final = 365 * 86_400_000_000
 """An untrusted clock is assumed to be behind the real time by at most this much."""

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
+from shoal.errors import InvalidRequest, StreamNotFound, Unavailable
 from shoal.model.machine.commands import CutStream
+from shoal.model.machine.feature_levels import ARCHIVES
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import together
 from shoal.model.time.timestamps import Span
+from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.removals import (
     first_recent,
 )
-from shoal.store.streams.retention_holds import SCAN_LIMIT
+from shoal.store.streams.retention_holds import SCAN_LIMIT, Backlog, record_losses
+from shoal.store.streams.stream_reads import live_head, read_page
 
 NAMES_BYTES: Final = 256 * 1024
 """The maximum size of the event type and tag names in one `CutStream` command. A larger removal is split."""
+ARCHIVED_EVENTS: Final = 10_000
+ARCHIVED_BYTES: Final = 2 * 1024 * 1024
+"""Events are archived and removed in batches within these limits, which bound the memory that is needed."""
+ARCHIVING_MS: Final = 3_000
+"""A removal with a `limit` archives no further batch after this time, so that a request does not time out."""
 
 
 async def first_retained(context: StoreContext, stream_id: str, head: Head, before_us: int) -> int | None:
@@ -45,7 +55,62 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
     return (await context.read_applied(context.queries.surplus, stream_id, kept, None, None)).bytes
 
 
-async def remove_range(context: StoreContext, stream_id: str, start: int, end: int) -> int:
+def require_archive(context: StoreContext, name: str, *, everywhere: bool = False) -> None:
+    """Raise InvalidRequest if the feature level has no archives, and otherwise the errors of `Archives.require`."""
+    if context.leadership.feature_level < ARCHIVES:
+        raise InvalidRequest(
+            f"archives need feature level {ARCHIVES}: confirm it with `shoal cluster confirm`", pointer="archive"
+        )
+    context.archives.require(name, everywhere=everywhere)
+
+
+async def remove_before(
+    context: StoreContext,
+    stream_id: str,
+    head: Head,
+    end: int,
+    *,
+    archives: Sequence[str],
+    unsettled: Sequence[Backlog],
+    limited: bool,
+) -> tuple[int, int]:
+    """Remove the versions before `end`, each only after all `archives` hold it. A `limited` removal may stop early.
+
+    Returns the first version that is left, and the number of bytes removed. Raises ArchiveUnavailable.
+    """
+    at, size, deadline_ms = head.visible_from, 0, context.now_ms() + ARCHIVING_MS
+    while at < end:
+        stop = await _archive(context, stream_id, head, at, end, archives) if archives else end
+        lost = [each._replace(first=max(each.first, at)) for each in unsettled if each.first < stop]
+        await record_losses(context, stream_id, lost, stop)
+        size += await _remove_range(context, stream_id, at, stop)
+        at = stop
+        if limited and context.now_ms() > deadline_ms:
+            break
+    return at, size
+
+
+async def _archive(
+    context: StoreContext, stream_id: str, head: Head, start: int, end: int, names: Sequence[str]
+) -> int:
+    """Write one batch of the versions `start` to `end - 1` to each archive, and return the version after it."""
+    for name in names:
+        await context.archives.check(name)
+    count = min(end - start, ARCHIVED_EVENTS)
+    page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
+    if (await live_head(context, stream_id)).life_from != head.life_from:
+        raise StreamNotFound(stream_id)  # it was deleted meanwhile, so the page may hold the events of a new stream
+    # A concurrent removal may have taken the first events, or all of them.
+    if not (events := [event for event in page.events if event.version < end]):
+        if (first := (await live_head(context, stream_id)).visible_from) < end:
+            raise Unavailable(f"version {first} of {stream_id!r} could not be read for its archive: try again")
+        return end
+    for name in names:
+        await context.archives.write(name, Archived(context.name, context.history(), head.life_from, events))
+    return events[-1].version + 1
+
+
+async def _remove_range(context: StoreContext, stream_id: str, start: int, end: int) -> int:
     """Remove the versions from `start` to `end - 1` with as few commands as possible. Returns their size in bytes."""
     size, at, width = 0, start, SCAN_LIMIT
     found = Removable()

@@ -21,6 +21,7 @@ from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine import payload
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
 from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
+from shoal.model.machine.retention_policies import archives_of, check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
 from shoal.model.reads.query import (
     check_condition,
@@ -51,7 +52,7 @@ from shoal.store.streams.removals import (
     end_of_removal,
     require_cover,
 )
-from shoal.store.streams.retention_holds import backlogs, record_losses
+from shoal.store.streams.retention_holds import backlogs
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -202,11 +203,13 @@ class LocalStreams(InProcessStreams):
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> Scavenged:
         context = self._context
         check_stream_id(stream_id, context.limits)
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
+        self._check_archive(archive)
         if context.leadership.feature_level < CUTS:
             raise InvalidRequest(
                 f"removing the beginning of a stream needs feature level {CUTS}: confirm it with "
@@ -231,14 +234,22 @@ class LocalStreams(InProcessStreams):
             found = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
             require_cover(stream_id, found, end)
         stop = end if limit is None else min(end, head.visible_from + limit)
+        archives = sorted(archives_of(context.memory.state.policies, stream_id).union(filter(None, [archive])))
         if dry_run:
+            for name in archives if stop > head.visible_from else ():
+                await context.archives.check(name)
             size = await scavenging.size_before(context, stream_id, head, stop)
         else:
-            lost = [each for each in unsettled if each.first < stop]
-            await record_losses(context, stream_id, lost, stop)
-            size = await scavenging.remove_range(context, stream_id, head.visible_from, stop)
+            stop, size = await scavenging.remove_before(
+                context, stream_id, head, stop, archives=archives, unsettled=unsettled, limited=limit is not None
+            )
         held_by = [] if force else sorted(each.subscription for each in unsettled if each.held < wanted)
         return Scavenged(stream_id, stop, stop - head.visible_from, size, end - stop, dry_run, held_by)
+
+    def _check_archive(self, name: str | None) -> None:
+        if name is not None:
+            check_archive(name)
+            scavenging.require_archive(self._context, name)
 
     async def read_page(
         self,

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 from shoal.system.safe_output import forget_unprinted
@@ -65,6 +66,13 @@ Examples:
     metavar="SECONDS",
     help="Time between the agent's readings.",
 )
+@click.option(
+    "--archive",
+    "archives",
+    multiple=True,
+    metavar="NAME=DIR",
+    help="A directory to which the nodes can archive events; repeat it for several.",
+)
 @click.option("--open", "open_page", is_flag=True, help="Open the node's page in the browser.")
 @click.option("--logs", is_flag=True, help="Show what shoald logs.")
 @click.option("--from-make", is_flag=True, hidden=True, help="Adapt the hints to `make run`.")
@@ -76,6 +84,7 @@ def up(
     listen: str,
     agent: bool,
     interval: float,
+    archives: tuple[str, ...],
     open_page: bool,
     logs: bool,
     from_make: bool,
@@ -94,6 +103,9 @@ def up(
         raise ConfigError(
             "--nodes", f"{data_dir} holds a cluster of {existing} nodes, use --nodes {existing}"
         )
+    if archives:
+        load({"archives": archives}, {}, None)  # report a mistake here, and not as the death of a node
+        os.environ["SHOAL_ARCHIVES"] = ",".join(archives)
     on_output = _log if logs else discard
     if nodes > 1:
         up_cluster(

@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 from functools import partial
+from itertools import islice
+from pathlib import Path
 from typing import get_args
 
 import click
 
+from shoal.model.time.timestamps import ALWAYS, Span, between
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Consistency, Direction, StreamPage
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.arguments.times import since_option, until_option
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
+from shoal_host.terminal.exits import Failure
+from shoal_host.terminal.output import note
 from shoal_host.terminal.progress import LongWork
 
 
@@ -24,6 +29,7 @@ Examples:
   shoal read bed-2 --since 2h --until '90m ago'
   shoal read user-1 --from 100 --json | jq .events[].data
   shoal read bed-2 --csv --bom >bed-2.csv
+  shoal read bed-2 --archive /mnt/usb --archive /mnt/nas
 """
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
@@ -44,6 +50,14 @@ Examples:
     help="How current the events must be: all acknowledged events (linearizable, the default), the leader's "
     "state, or this node's state (local).",
 )
+@click.option(
+    "--archive",
+    "archives",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    multiple=True,
+    metavar="DIR",
+    help="Read the archived events in this directory instead of asking a node; repeat it to merge several.",
+)
 @csv_options
 @target_options
 def read(
@@ -56,16 +70,22 @@ def read(
     since: int | None,
     until: int | None,
     consistency: Consistency | None,
+    archives: tuple[Path, ...],
     as_csv: bool,
     bom: bool,
     as_json: bool,
 ) -> None:
     """Show the events of STREAM.
 
-    With --json it prints one document: {"stream_id", "version", "events", "next"}.
+    With --json it prints one document: {"stream_id", "version", "events", "next"}. With --archive it also has
+    "missing" and "recreated_at", and "version" is the last archived version.
     """
     direction: Direction = "backward" if backward else "forward"
     with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:
+        if archives:
+            when = between(since, until) or ALWAYS
+            _read_archived(output, archives, target.store, stream_id, start=start, when=when, backward=backward)
+            return
 
         async def pages(store: Store) -> StreamPage:
             read_page = partial(store.streams.read_page, since=since, until=until, consistency=consistency)
@@ -84,3 +104,50 @@ def read(
             {"stream_id": page.stream_id, "version": page.version, "events": [], "next": page.next},
             None if page.next is None else f"there is more: --from {page.next}",
         )
+
+
+def _read_archived(
+    output: EventOutput,
+    directories: tuple[Path, ...],
+    store: str,
+    stream_id: str,
+    *,
+    start: int | None,
+    when: Span,
+    backward: bool,
+) -> None:
+    """Show archived events, and name the versions that are missing. Raises Failure if a file is damaged."""
+    # Imported here, so that reading from a node does not load the storage modules.
+    from shoal_host.commands.events.archived_events import ArchivedStream, find_files
+
+    files = find_files(directories, store, stream_id)
+    last = max(file.last for file in files)
+    low, high = (0, last if start is None else min(start, last)) if backward else (start or 0, last)
+    stream = ArchivedStream(stream_id, files, low, high)
+    events = (event for event in stream.events(backward=backward) if when.has(event.clock_us))
+    with LongWork("reading") as work:
+        while page := [*islice(events, min(PAGE, output.limit - work.done))]:
+            output.add(page)
+            work.advance(len(page))
+        following = next((event.version for event in events), None)
+    missing = stream.missing()
+    recreated = sorted({file.life_from for file in files if low < file.life_from <= high})
+    output.finish(
+        {
+            "stream_id": stream_id,
+            "version": last,
+            "events": [],
+            "next": following,
+            "missing": [{"first_version": first, "last_version": end} for first, end in missing],
+            "recreated_at": recreated,
+        },
+        None if following is None else f"there is more: --from {following}",
+    )
+    for first, end in missing:
+        note(f"warning: versions {first} to {end} are missing from these archives")
+    for version in recreated:
+        note(f"the stream was deleted, and began again at version {version}")
+    if following is None and not backward:
+        note(f"these archives end at version {last}; later events are on the node or in another archive")
+    if stream.damaged:
+        raise Failure(f"archive files are damaged: {'; '.join(stream.damaged)}")

@@ -9,7 +9,7 @@ from contextlib import suppress
 import click
 
 from shoal.errors import NotFound
-from shoal.model.machine.retention_policies import overrules
+from shoal.model.machine.retention_policies import overrules, with_archive
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, MinutesNoticed
@@ -18,6 +18,14 @@ from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.prompts import agreed
 from shoal_host.terminal.reading_line import human_bytes
+
+
+archive_option = click.option(
+    "--archive",
+    type=NAME,
+    metavar="NAME",
+    help="First write the events to this archive, a directory that the node's configuration names.",
+)
 
 
 @click.group()
@@ -31,6 +39,7 @@ def retention() -> None:
 Examples:
   shoal retention set 'board-*' --max-age 90d --max-bytes 2G
   shoal retention set 'log-*' --max-count 100000
+  shoal retention set 'freezer-*' --max-age 30d --archive usb
 """,
 )
 @click.argument("pattern", metavar="PATTERN", type=NAME)
@@ -45,6 +54,7 @@ Examples:
     type=Amount("size", SIZES_BYTES, "2G"),
     help="How much disk space the events may take: 500M, 2G.",
 )
+@archive_option
 @click.option("--name", type=NAME, help="Name of the policy; by default its pattern.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @target_options
@@ -55,6 +65,7 @@ def set_(
     max_age: Age | None,
     max_count: int | None,
     max_bytes: int | None,
+    archive: str | None,
     name: str | None,
     yes: bool,
     as_json: bool,
@@ -74,12 +85,19 @@ def set_(
         raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")
     age_ms = None if max_age is None else max_age.value
     wanted = RetentionPolicy(pattern if name is None else name, pattern, age_ms, max_count, max_bytes)
+    wanted = with_archive(wanted, archive)
     others: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
     dangers = [] if max_age is None or max_age.warning is None else [max_age.warning]
     dangers += [
         f"this policy overrules {_described(other)}: it can remove events that the other policy keeps"
         for other in others
         if overrules(wanted, other)
+    ]
+    dangers += [
+        f"this policy replaces one with the archive '{other.archive}', so removed events are lost: to keep archiving "
+        f"them, add --archive {other.archive}"
+        for other in others
+        if other.name == wanted.name and other.archive is not None and archive is None
     ]
     for danger in dangers:
         note(f"warning: {danger}")
@@ -89,13 +107,14 @@ def set_(
     plan: RetentionPlan = with_store(
         target,
         lambda store: store.retention.set(
-            pattern, name=name, max_age_ms=age_ms, max_count=max_count, max_bytes=max_bytes
+            pattern, name=name, max_age_ms=age_ms, max_count=max_count, max_bytes=max_bytes, archive=archive
         ),
     )
     if as_json:
         print_json(plan)
         return
-    click.echo(f"removes {plan.events:,} events of {plan.streams:,} streams now ({human_bytes(plan.bytes)})")
+    verb = "removes" if plan.archive is None else "archives and removes"
+    click.echo(f"{verb} {plan.events:,} events of {plan.streams:,} streams now ({human_bytes(plan.bytes)})")
     for text in _delays(plan):
         note(text)
 
@@ -110,7 +129,7 @@ def _note_others(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> 
 
 
 def _delays(plan: RetentionPlan) -> list[str]:
-    """Return messages that say why removal by age is delayed. Older nodes give no reason, so a default is used."""
+    """Return messages that say why removal is delayed. Older nodes give no reason, so a default is used."""
     if plan.max_age_ms is not None and not plan.age_counts and not plan.notes:
         return ["the age limit does not apply yet: the node's clock must first be synchronised for 24 hours"]
     return [*map(visible, plan.notes)]
@@ -135,7 +154,7 @@ def _age(age_ms: int) -> str:
 def _described(policy: RetentionPolicy) -> str:
     age, count, size = _limits(policy)
     streams = "" if policy.pattern == policy.name else f"streams {policy.pattern}"
-    facts = ", ".join(filter(None, (streams, age, count and f"{count} events", size)))
+    facts = ", ".join(filter(None, (streams, age, count and f"{count} events", size, policy.archive and f"archive {policy.archive}")))
     return visible(f"'{policy.name}' ({facts})")
 
 
@@ -150,14 +169,15 @@ Example:
 def list_(target: Target, *, as_json: bool) -> None:
     """List the policies of the store.
 
-    The command also says which policies overrule others. If an age limit does not apply yet, it says why.
+    The command also says which policies overrule others. If an age limit does not apply yet, or an archive
+    cannot be written, it says why.
     """
     found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
     if as_json:
         print_json({"policies": found})
         return
-    rows = [(visible(each.name), visible(each.pattern), *_limits(each)) for each in found]
-    print_table(("name", "streams", "age", "events", "size"), rows)
+    rows = [(visible(each.name), visible(each.pattern), *_limits(each), each.archive or "") for each in found]
+    print_table(("name", "streams", "age", "events", "size", "archive"), rows)
     for policy in found:
         if names := [f"'{other.name}'" for other in found if overrules(policy, other)]:
             note(visible(f"'{policy.name}' overrules {', '.join(names)}"))
@@ -168,7 +188,7 @@ def list_(target: Target, *, as_json: bool) -> None:
 async def _all_delays(store: Store, policies: Sequence[RetentionPolicy]) -> list[str]:
     delays: list[str] = []
     for policy in policies:
-        if policy.max_age_ms is not None:
+        if policy.max_age_ms is not None or policy.archive is not None:
             with suppress(NotFound):  # the policy may have been removed since it was listed
                 delays += _delays(await store.retention.get(policy.name))
     return [*dict.fromkeys(delays)]

@@ -16,6 +16,7 @@ from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams, timestamp
 from shoal_host.arguments.amounts import Age, MinutesNoticed
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.arguments.times import When
+from shoal_host.commands.events.retention import archive_option
 from shoal_host.commands.events.selection import pattern_option
 from shoal_host.terminal.exits import ERROR, visible
 from shoal_host.terminal.output import note, print_json
@@ -29,7 +30,7 @@ _NAMED = 5
     epilog="""\b
 Examples:
   shoal scavenge board-kitchen --before-version 100000 --dry-run
-  shoal scavenge board-kitchen --before 90d
+  shoal scavenge board-kitchen --before 90d --archive usb
   shoal scavenge --pattern 'board-*' --keep-versions 5000 --yes
 """
 )
@@ -49,6 +50,7 @@ Examples:
 )
 @click.option("--no-snapshot", is_flag=True, help="Remove events even if no snapshot covers them.")
 @click.option("--force", is_flag=True, help="Remove events even if a subscription has not processed them.")
+@archive_option
 @click.option("--dry-run", is_flag=True, help="Only show what would be removed.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @target_options
@@ -62,6 +64,7 @@ def scavenge(
     keep_versions: int | None,
     no_snapshot: bool,
     force: bool,
+    archive: str | None,
     dry_run: bool,
     yes: bool,
     as_json: bool,
@@ -98,6 +101,7 @@ def scavenge(
             require_snapshot=not no_snapshot,
             force=force,
             dry_run=preview,
+            archive=archive,
         )
 
     if before is not None and before.warning is not None:
@@ -106,13 +110,14 @@ def scavenge(
         if not sys.stdin.isatty():
             raise click.UsageError("removed events cannot be brought back: pass --yes as well, or --dry-run")
         planned = _streams(with_store(target, partial(remove, preview=True)))
-        if _events(planned) and not click.confirm(f"Remove {_what(planned)} permanently?", err=True):
+        how = "permanently" if archive is None else f"after writing them to the archive '{archive}'"
+        if _events(planned) and not click.confirm(f"Remove {_what(planned)} {how}?", err=True):
             sys.exit(ERROR)
     done: Scavenged | ScavengedStreams = with_store(target, partial(remove, preview=dry_run))
     if as_json:
         print_json(done)
     else:
-        click.echo(_result(done, dry_run=dry_run))
+        click.echo(_result(done, archive, dry_run=dry_run))
     _explain_rest(done)
     if before is not None and before_version is None and keep_versions is None:
         stopped = _streams(done)[:_NAMED]
@@ -149,9 +154,11 @@ def _events(removed: Sequence[Scavenged]) -> int:
     return sum(each.events for each in removed)
 
 
-def _result(done: Scavenged | ScavengedStreams, *, dry_run: bool) -> str:
+def _result(done: Scavenged | ScavengedStreams, archive: str | None, *, dry_run: bool) -> str:
     removed = _streams(done)
     if _events(removed):
+        if archive is not None:
+            return f"{'would move' if dry_run else 'moved'} {_what(removed)} to the archive '{archive}'"
         return f"{'would remove' if dry_run else 'removed'} {_what(removed)}"
     if isinstance(done, Scavenged):
         return f"there is nothing to remove: {visible(done.stream_id)} begins at version {done.first_version}"

@@ -47,6 +47,7 @@ class Follower:
             now_ms=lambda: 0,
             leadership=me,
             parked=dict,
+            archives=unused,
             history=lambda: self.histories[self.applied_index >= self.restored_at],
         )
 

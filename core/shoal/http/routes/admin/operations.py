@@ -13,6 +13,7 @@ from aiohttp import web
 from msgspec import Meta
 
 import shoal
+from shoal.accel.native import Implementation, implementations
 from shoal.errors import InvalidRequest, NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
 from shoal.http.agent_proxy import board_problems
 from shoal.http.board_health import BoardClock, Health, read_health
@@ -56,6 +57,7 @@ class Info(msgspec.Struct, frozen=True):
     """The node's software versions, identity, limits and stores, and the peers discovered on the network.
 
     `stores` is empty for tokens that are limited to some streams.
+    `acceleration` says for each module of `shoal.accel` whether its native or its Python version runs.
     """
 
     version: str
@@ -65,6 +67,7 @@ class Info(msgspec.Struct, frozen=True):
     stores: list[str]
     limits: Limits
     peers: list[dict[str, Any]]
+    acceleration: dict[str, Implementation]
 
 
 class VerificationProblem(msgspec.Struct, frozen=True):
@@ -135,6 +138,7 @@ async def info(call: Call, query: NoQuery) -> web.StreamResponse:
             stores=[] if call.access.patterns else sorted(context.node.stores),
             limits=context.limits,
             peers=context.peers(),
+            acceleration=implementations(),
         )
     )
 
@@ -144,7 +148,10 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     clock = BoardClock(**call.context.node.info().get("clock", {}))
     found = await asyncio.to_thread(read_health, call.context.config.data_dir, time.time())
     conflict = call.context.cluster.view().get("conflict", "")
-    problems = await board_problems(call.context.config.agent_socket)
+    of_board, of_archives = await asyncio.gather(
+        board_problems(call.context.config.agent_socket), call.context.node.archive_problems()
+    )
+    problems = (*of_board, *of_archives)
     return call.respond(msgspec.structs.replace(found, clock=clock, conflict=conflict, problems=problems))
 
 

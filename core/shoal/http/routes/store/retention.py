@@ -12,9 +12,13 @@ from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, ReadQuery, Text
 from shoal.http.protocol.routing import Body, Response, Route
+from shoal.model.machine.retention_policies import with_archive
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 
 _Limit = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
+ArchiveName = Annotated[
+    str, Meta(description="The name of an archive in the node's configuration, never a path.", examples=["usb"])
+]
 
 
 class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -27,12 +31,14 @@ class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     max_age_ms: _Limit | None = None
     max_count: _Limit | None = None
     max_bytes: _Limit | None = None
+    archive: ArchiveName | None = None
 
 
 class PolicyList(msgspec.Struct, frozen=True):
-    """All retention policies, sorted by name."""
+    """All retention policies, sorted by name. `archives` maps the name of each policy with an archive to that archive."""
 
     policies: list[RetentionPolicy]
+    archives: dict[str, str]
 
 
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -51,7 +57,10 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all policies."""
-    return call.respond_with_data(PolicyList(await call.store.retention.list()))
+    policies = await call.store.retention.list()
+    # The archives are listed separately, because earlier clients refuse a listed policy with an unknown field.
+    archives = {each.name: each.archive for each in policies if each.archive is not None}
+    return call.respond_with_data(PolicyList([with_archive(each, None) for each in policies], archives))
 
 
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:

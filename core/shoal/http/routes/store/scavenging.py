@@ -12,6 +12,7 @@ from shoal.errors import Forbidden, StreamNotFound, StreamTombstoned
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, Text, Version
 from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.routes.store.retention import ArchiveName
 from shoal.http.routes.store.subscriptions import own_names
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams
 
@@ -37,6 +38,7 @@ class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `keep_versions`: keep this many of the newest events. The last event is always kept.
     - `require_snapshot`: unless false, remove only events that a snapshot covers.
     - `limit`: remove at most this many events. `left` in the response counts the rest.
+    - `archive`: first store the events in this archive.
     """
 
     before_version: Version | None = None
@@ -50,6 +52,7 @@ class SentRemoval(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     dry_run: Annotated[bool, Meta(description="Remove nothing, and only report what would be removed.")] = (
         False
     )
+    archive: ArchiveName | None = None
 
 
 class Matching(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,173 @@
+"""The archive directories of a node. A directory that fails or hangs stops only the removals that need it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from shoal.errors import InvalidRequest, ShoalError, Unavailable
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.files import NO_SPACE
+from shoal.storage.disk.workers import Worker
+from shoal.storage.transfer.archive_files import MARKER, ArchiveDirectory, NotMounted
+from shoal.store.common.archives import Archived, ArchiveUnavailable
+
+CHECK_S: Final = 3.0
+WRITE_S: Final = 60.0
+"""How long a check or a write may take before the directory counts as hanging."""
+REMEMBERED_S: Final = 900.0
+"""How long health reports a failed write that is not tried again."""
+
+_REMEDY: Final = "start it with --archive {}=DIR, or add that to `archives` in its configuration"
+_log = logging.getLogger("shoal.node")
+
+
+class _Thread:
+    """Runs one job at a time. While a job is overdue, further jobs fail at once instead of piling up."""
+
+    def __init__(self, worker: Worker) -> None:
+        self.worker = worker
+        self._running: asyncio.Future[object] | None = None
+        self._deadline = 0.0
+
+    async def run(self, job: Callable[[], object], timeout_s: float) -> object:
+        """Return the job's result or exception, or a TimeoutError."""
+        loop = asyncio.get_running_loop()
+        while self._running is not None and not self._running.done():
+            if loop.time() >= self._deadline:
+                return TimeoutError()
+            await asyncio.wait([self._running], timeout=self._deadline - loop.time())
+        running = self._running = loop.create_future()
+        self._deadline = loop.time() + timeout_s
+        self.worker.submit(job, running.set_result)
+        await asyncio.wait([running], timeout=timeout_s)
+        return running.result() if running.done() else TimeoutError()
+
+
+class _Failure(NamedTuple):
+    """The latest failed write. It stands until the same `stream` is written, since smaller writes may still fit."""
+
+    stream: tuple[str, str]
+    why: str
+    at_s: float
+
+
+class _Archive:
+    """One directory. Checks have their own thread, so that health does not wait for a write."""
+
+    def __init__(self, path: Path, dependencies: Dependencies) -> None:
+        self.directory = ArchiveDirectory(dependencies.files, path, dependencies.entropy(6).hex())
+        self.checks = _Thread(dependencies.workers("archive-check", 1))
+        self.writes = _Thread(dependencies.workers("archive", 1))
+        self.failure: _Failure | None = None
+
+
+class NodeArchives:
+    """Implements `shoal.store.common.archives.Archives`."""
+
+    def __init__(self, paths: Mapping[str, Path], dependencies: Dependencies) -> None:
+        self._archives = {name: _Archive(Path(path).absolute(), dependencies) for name, path in paths.items()}
+        self._loop = asyncio.get_running_loop()
+        self._logged: dict[str, str] = {}
+        self.others: Callable[[], Mapping[str, tuple[str, ...] | None]] = dict
+        """Maps each other member that can lead to the names of its archives, or to None if it has not connected."""
+
+    def require(self, name: str, *, everywhere: bool = False) -> None:
+        if name not in self._archives:
+            raise InvalidRequest(
+                f"this node has no archive {name!r} (it has: {', '.join(self._archives) or 'none'}): "
+                + _REMEDY.format(name),
+                pointer="archive",
+            )
+        others = sorted(self.others().items()) if everywhere else []
+        if lacking := [node_id for node_id, names in others if names is not None and name not in names]:
+            raise InvalidRequest(
+                f"every node that can lead needs the archive {name!r}, and it is missing on {', '.join(lacking)}. "
+                f"For each of them, {_REMEDY.format(name)}",
+                pointer="archive",
+            )
+        if unknown := [node_id for node_id, names in others if names is None]:
+            raise Unavailable(
+                f"it is not known whether the archive {name!r} is configured on {', '.join(unknown)}: start the nodes "
+                "that are down or remove them (shoal cluster remove), and try again"
+            )
+
+    async def check(self, name: str) -> None:
+        archive = self._archives.get(name)
+        if archive is None:
+            raise self._unavailable(name, f"this node lacks it. To add it to the node, {_REMEDY.format(name)}")
+        if why := _reason(await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path):
+            raise self._unavailable(name, why)
+
+    async def write(self, name: str, archived: Archived) -> None:
+        await self.check(name)
+        archive = self._archives[name]
+        outcome = await archive.writes.run(partial(archive.directory.write, archived), WRITE_S)
+        stream = archived.store, archived.events[0].stream_id
+        if why := _reason(outcome, archive.directory.path):
+            if not isinstance(outcome, NotMounted):  # every check finds this itself
+                archive.failure = _Failure(stream, why, self._loop.time())
+            raise self._unavailable(name, why)
+        if archive.failure is not None and archive.failure.stream == stream:
+            archive.failure = None
+        if archive.failure is None and self._logged.pop(name, None):
+            _log.info("the archive %r can be written again", name)
+
+    def _unavailable(self, name: str, why: str) -> ArchiveUnavailable:
+        text = f"The archive {name!r} cannot be written, so its events are not removed: {why}"
+        if text != self._logged.get(name):
+            self._logged[name] = text
+            _log.warning("%s", text)
+        return ArchiveUnavailable(text, archive=name)
+
+    async def problem(self, name: str) -> str | None:
+        try:
+            await self.check(name)
+        except ArchiveUnavailable as error:
+            return error.detail
+        failure = self._archives[name].failure
+        if failure is None or self._loop.time() - failure.at_s > REMEMBERED_S:
+            return None
+        return self._unavailable(name, failure.why).detail
+
+    async def problems(self, needed: Iterable[str]) -> list[str]:
+        """Return the problems of the configured archives, and of those that are `needed` but not configured."""
+        found = await asyncio.gather(*map(self.problem, sorted({*self._archives, *needed})))
+        return [each for each in found if each is not None]
+
+    def close(self) -> None:
+        """Let the threads exit. This does not wait for them, because a share may hang forever."""
+        for archive in self._archives.values():
+            for thread in (archive.checks, archive.writes):
+                thread.worker.submit(thread.worker.close)
+
+
+def _reason(outcome: object, path: Path) -> str | None:
+    """Describe how a job failed, and what to do. The text names no stream, because every token may read it."""
+    match outcome:
+        case NotMounted():
+            why = (
+                f"has no file {MARKER}, so its disk is probably not mounted. Mount the disk. If it is mounted and "
+                f"new, mark it once with `touch {path / MARKER}`"
+            )
+        case TimeoutError():
+            why = "does not respond. Check the disk or the share's server"
+        case FileNotFoundError():
+            why = "is missing. Mount its disk, or correct `archives` in the node's configuration"
+        case OSError(errno=number) if number in NO_SPACE:
+            why = "is full. Free some space, or mount another disk there"
+        case OSError():
+            why = f"failed ({outcome.strerror}). Check the disk, and that the node's user may write there"
+        case InvalidRequest():
+            why = "cannot hold an event of this size. Use `shoal backup`, and a policy without an archive"
+        case ShoalError():
+            why = "returned other data than was written. Replace the disk"
+        case BaseException():
+            raise outcome
+        case _:
+            return None
+    return f"{path} {why}"

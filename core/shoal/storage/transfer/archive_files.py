@@ -1,0 +1,173 @@
+"""The files in an archive directory: their names, and how they are written durably. Every call blocks.
+
+A file's path is `STORE-HISTORY/STREAM-HASH/MILLION/FIRST-LAST-LIFE-WRITER-NUMBER.jsonl.lz4`. Names are short and use
+only lower-case letters, digits, `_` and `-`, so they are valid and distinct on FAT, exFAT and SMB shares too.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import count
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from shoal.export_file import DamagedFile, Header, Reader, Writer
+from shoal.storage.disk.files import Files
+from shoal.store.common.archives import Archived
+from shoal.system.ownership import if_supported
+from shoal.types import Event
+
+MARKER: Final = "shoal-archive"
+"""The operator creates this file on the archive's disk. A mount point without its disk lacks the file."""
+SMALL_BYTES: Final = 256 * 1024
+SMALL_EVENTS: Final = 5_000
+"""A file below both limits is merged with the events that follow it, so that slow streams leave few files."""
+
+_VERSIONS_PER_FOLDER: Final = 1_000_000
+"""A FAT directory holds only about 10,000 long names."""
+_NAME: Final = re.compile(r"([0-9]+)-([0-9]+)-([0-9]+)-([0-9a-f]+)-[0-9]+\.jsonl\.lz4")
+_UNFINISHED: Final = ".part"
+
+
+class NotMounted(OSError):
+    """The directory lacks the marker file."""
+
+
+class ArchiveFile(NamedTuple):
+    """A file with the versions `first` to `last`, written by the process `writer`.
+
+    `life_from` is the version at which the stream began again after its latest delete, or 0.
+    """
+
+    first: int
+    last: int
+    life_from: int
+    writer: str
+    path: Path
+
+
+def readable_name(name: str) -> str:
+    """Return the part of a folder's name that helps people to find a store or stream. It is not unique."""
+    return re.sub(r"[^a-z0-9_]+", "-", name.lower())[:40].strip("-") or "_"
+
+
+def stream_folder(stream_id: str) -> str:
+    """Return the name of the folder that holds a stream's files."""
+    return f"{readable_name(stream_id)}-{sha256(stream_id.encode()).hexdigest()[:32]}"
+
+
+def files_in(folder: Path) -> list[ArchiveFile]:
+    """Return the finished archive files in a folder, ordered by version."""
+    named = ((_NAME.fullmatch(path.name), path) for path in folder.iterdir())
+    return sorted(ArchiveFile(int(m[1]), int(m[2]), int(m[3]), m[4], path) for m, path in named if m)
+
+
+def events_in(file: ArchiveFile, stream_id: str) -> Iterator[Event]:
+    """Yield a file's events. Raises DamagedFile, also if they are not what the file's name says, and OSError."""
+    expected = file.first
+    with file.path.open("rb") as opened:
+        reader = Reader(opened)
+        for event in reader:
+            if not isinstance(event, Event) or (event.stream_id, event.version) != (stream_id, expected):
+                raise DamagedFile(f"line {reader.line} is not the event that the file's name announces")
+            yield event
+            expected += 1
+    if expected != file.last + 1:
+        raise DamagedFile(f"line {reader.line} ends the file, but its name announces other versions")
+
+
+class ArchiveDirectory:
+    """Writes to one archive directory. `writer` is a random hexadecimal id of this process.
+
+    Every file gets a new name, and only this writer's own files are ever replaced. So nodes can share a directory.
+    """
+
+    def __init__(self, files: Files, path: Path, writer: str) -> None:
+        self.path = path
+        self._files = files
+        self._writer = writer
+        self._numbers = count()
+
+    def check(self) -> int:
+        """Return the id of the device that holds the archive. Raises OSError if the archive cannot be written."""
+        try:
+            device = (self.path / MARKER).stat().st_dev
+        except FileNotFoundError:
+            self.path.stat()
+            raise NotMounted from None
+        if not os.access(self.path, os.W_OK):
+            raise OSError(errno.EACCES, "it is read-only for this node")
+        return device
+
+    def write(self, archived: Archived) -> None:
+        """Store the events durably, and read them back. Raises OSError, DamagedFile and InvalidRequest."""
+        device = self.check()
+        store, history, life_from, events = archived
+        stream_id, first, last = events[0].stream_id, events[0].version, events[-1].version
+        stream = self.path / f"{readable_name(store)}-{history}" / stream_folder(stream_id)
+        folder = stream / f"{first // _VERSIONS_PER_FOLDER:04d}"
+        self._files.mkdir(folder)
+        for name in self._files.names(folder):
+            if name.endswith(_UNFINISHED):
+                self._remove(folder / name)
+        own = [each for each in files_in(folder) if (each.writer, each.life_from) == (self._writer, life_from)]
+        events = [*self._small_predecessor(own, stream_id, first), *events]
+        first = events[0].version
+        name = f"{first:012d}-{last:012d}-{life_from}-{self._writer}-{next(self._numbers)}.jsonl.lz4"
+        file = ArchiveFile(first, last, life_from, self._writer, folder / name)
+        origin = {"store": store, "history": history, "stream_id": stream_id}
+        writer = Writer(Header("archive", origin), "lz4")
+        self._store(file, stream_id, writer.encode(events) + writer.end())
+        for directory in (folder, stream, stream.parent, self.path):
+            with if_supported():  # some shares cannot sync a directory
+                self._files.sync_dir(directory)
+        if self.check() != device:
+            raise NotMounted
+        for each in own:
+            if first <= each.first and each.last <= last:
+                self._remove(each.path)
+
+    def _small_predecessor(self, own: Sequence[ArchiveFile], stream_id: str, first: int) -> list[Event]:
+        """Return the events before version `first` from a small file that reaches it, if there is such a file."""
+        for each in own:
+            adjoins = each.first < first <= each.last + 1
+            if adjoins and first - each.first < SMALL_EVENTS and self._files.size(each.path) < SMALL_BYTES:
+                # A damaged file stays as it is. It must not stop the archiving of later events, and readers report it.
+                with suppress(DamagedFile):
+                    return [event for event in events_in(each, stream_id) if event.version < first]
+        return []
+
+    def _store(self, file: ArchiveFile, stream_id: str, content: bytes) -> None:
+        """Write, sync and verify the content, and only then give it the file's name."""
+        unfinished = file.path.with_suffix(_UNFINISHED)
+        descriptor = self._files.create(unfinished)
+        try:
+            try:
+                self._files.write(descriptor, content, 0)
+                self._files.sync_data(descriptor)
+                if hasattr(os, "posix_fadvise"):  # read back from the disk, not from the page cache
+                    os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+            finally:
+                self._files.close(descriptor)
+            for _ in events_in(file._replace(path=unfinished), stream_id):
+                pass
+            self._files.replace(unfinished, file.path)
+        except BaseException:
+            with suppress(OSError):  # the first error says more
+                self._files.unlink(unfinished)
+            raise
+        # FAT keeps a file's size in its directory entry, which only a sync of the renamed file is sure to write.
+        descriptor = self._files.open(file.path)
+        try:
+            self._files.sync_data(descriptor)
+        finally:
+            self._files.close(descriptor)
+
+    def _remove(self, path: Path) -> None:
+        with suppress(FileNotFoundError):
+            self._files.unlink(path)

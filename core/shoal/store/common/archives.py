@@ -1,0 +1,40 @@
+"""The interface through which a store writes events to archives before it removes them."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+from shoal.errors import Unavailable
+from shoal.types import Event
+
+
+class ArchiveUnavailable(Unavailable):
+    """An archive cannot be written now. `facts["archive"]` is its name."""
+
+
+class Archived(NamedTuple):
+    """Consecutive events of one stream. `life_from` is the stream's first version after its latest delete, or 0."""
+
+    store: str
+    history: str
+    life_from: int
+    events: list[Event]
+
+
+class Archives(Protocol):
+    """The archive directories in a node's configuration, by name."""
+
+    def require(self, name: str, *, everywhere: bool = False) -> None:
+        """Raise InvalidRequest if this node lacks the archive or, with `everywhere`, any node that can lead lacks it.
+
+        Raises Unavailable if that is not known of a node.
+        """
+
+    async def check(self, name: str) -> None:
+        """Raise ArchiveUnavailable unless the directory is mounted, writable and responds."""
+
+    async def write(self, name: str, archived: Archived) -> None:
+        """Return once the events are durable in the archive and were read back. Raises ArchiveUnavailable."""
+
+    async def problem(self, name: str) -> str | None:
+        """Return why the archive cannot be written, or None."""

@@ -1,0 +1,101 @@
+"""Reads one stream from archive directories, without a node."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from shoal.errors import NotFound
+from shoal.export_file import DamagedFile
+from shoal.storage.transfer.archive_files import (
+    ArchiveFile,
+    events_in,
+    files_in,
+    readable_name,
+    stream_folder,
+)
+from shoal.types import Event
+from shoal_host.terminal.exits import Failure
+
+
+def find_files(directories: Sequence[Path], store: str, stream_id: str) -> list[ArchiveFile]:
+    """Return the files of a stream. Raises NotFound, OSError, and Failure rather than mix unrelated stores.
+
+    A directory is either an archive, or the folder of one store in it. Folders that the user names are always merged.
+    """
+    name, of_store = stream_folder(stream_id), re.compile(rf"{readable_name(store)}-[0-9a-f]{{16}}")
+    named = [each for each in directories if (each / name).exists()]
+    found = [
+        folder
+        for each in directories
+        for folder in sorted(each.iterdir())
+        if of_store.fullmatch(folder.name) and (folder / name).exists()
+    ]
+    if found and len({folder.resolve().name for folder in (*named, *found)}) > 1:
+        raise Failure(
+            f"several stores have archived {stream_id!r}, or one store before and after a restore: "
+            f"{', '.join(map(str, (*named, *found)))}. Pass --archive for each of these folders that you want to read"
+        )
+    parts = {part.resolve() for folder in (*named, *found) for part in (folder / name).iterdir()}
+    files = sorted(file for part in parts if part.is_dir() for file in files_in(part))
+    if not files:
+        raise NotFound(
+            f"no events of {stream_id!r} in store {store!r} are archived in {', '.join(map(str, directories))}: check "
+            "the stream's name and --store, and that the disk is mounted",
+            stream_id=stream_id,
+        )
+    return files
+
+
+class ArchivedStream:
+    """The versions `low` to `high` of a stream, merged from files that may overlap."""
+
+    def __init__(self, stream_id: str, files: Sequence[ArchiveFile], low: int, high: int) -> None:
+        self._stream_id = stream_id
+        self._low, self._high = low, high
+        self._files = [file for file in files if file.first <= high and low <= file.last]
+        self._readable = {file: file.last for file in self._files}
+        self.damaged: list[str] = []
+        """What is wrong with the files that were read so far."""
+
+    def events(self, *, backward: bool) -> Iterator[Event]:
+        """Yield each version once. Only overlapping files are in memory together. Raises Failure if they disagree."""
+        sign = -1 if backward else 1
+        pending: dict[int, Event] = {}
+        for start, file in sorted((-each.last if backward else each.first, each) for each in self._files):
+            yield from (pending.pop(key) for key in sorted(pending) if key < start)
+            for event in self._load(file):
+                known = pending.setdefault(sign * event.version, event)
+                if (known.id_raw, known.data_raw) != (event.id_raw, event.data_raw):
+                    raise Failure(
+                        f"{file.path} and another file hold different events as version {event.version}, so they "
+                        "come from stores that went separate ways. Read one store's folder at a time"
+                    )
+        yield from (pending[key] for key in sorted(pending))
+
+    def _load(self, file: ArchiveFile) -> Iterator[Event]:
+        """Yield a file's events up to any damage."""
+        source, last = file, file.first - 1
+        try:
+            if not file.path.exists():  # the node has merged it into a larger file meanwhile
+                larger = (each for each in files_in(file.path.parent) if each.writer == file.writer)
+                source = next((each for each in larger if each.first <= file.first <= file.last <= each.last), file)
+            for event in events_in(source, self._stream_id):
+                if file.first <= event.version <= file.last:
+                    last = event.version
+                    if self._low <= last <= self._high:
+                        yield event
+        except (DamagedFile, OSError) as error:
+            self.damaged.append(f"{source.path}: {getattr(error, 'strerror', error)}")
+            self._readable[file] = last
+
+    def missing(self) -> list[tuple[int, int]]:
+        """Return the first and last version of each range that no file holds, or only a file found to be damaged."""
+        gaps, wanted = [], self._low
+        for first, last in sorted((file.first, last) for file, last in self._readable.items()):
+            if first <= last:
+                if wanted < first:
+                    gaps.append((wanted, first - 1))
+                wanted = max(wanted, last + 1)
+        return [*gaps, (wanted, self._high)] if wanted <= self._high else gaps

@@ -1,0 +1,45 @@
+"""Archives over HTTP, in a cluster whose nodes each have their own disk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import shoal
+from shoal.errors import InvalidRequest
+from shoal.storage.transfer.archive_files import MARKER
+from shoal.types import ANY_VERSION
+from tests.support.fixtures.archives import archived, disk
+from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.nodes import events
+
+pytestmark = pytest.mark.usefixtures("blocking_allowed")
+
+
+async def test_every_node_needs_the_archive_and_a_new_leader_continues_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one, two = disk(tmp_path / "one"), disk(tmp_path / "two")
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        first = await cluster.grow(2, archives=[f"usb={one}", f"nas={one}"])
+        await cluster.stop("n2")
+        second = await cluster.start("n2", archives=[f"usb={two}"])
+        await cluster.ready("n2")
+        await cluster.restore_leader("n1")
+        await until(lambda: first.node.members.archives() == {"n2": ("usb",)})
+        async with shoal.connect(first.http.url) as store:
+            with pytest.raises(InvalidRequest, match="missing on n2"):
+                await store.retention.set("s", max_count=5, archive="nas")
+            await store.streams.append("s", ANY_VERSION, events(20))
+            stored = await store.streams.read("s")
+            assert (await store.retention.set("s", max_count=20, archive="usb")).archive == "usb"
+            assert [each.archive for each in await store.retention.list()] == ["usb"]
+            await store.streams.scavenge("s", before_version=8, require_snapshot=False)
+            await cluster.restore_leader("n2")
+            await store.retention.set("s", max_count=5, archive="usb")
+            await second.node.node.store("main").retention._remove_old()
+            assert archived(one, two) + await store.streams.read("s") == stored
+            assert [event.version for event in archived(two)] == [*range(8, 15)]
+        (one / MARKER).unlink()
+        assert "not mounted" in (await first.http.call("GET", "/v1/health")).json["problems"][1]
