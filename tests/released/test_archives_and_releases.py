@@ -16,7 +16,9 @@ from tests.support.released.build import environ_of
 
 
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
-async def test_archives_are_refused_by_an_earlier_node_and_at_its_level(release: Path, tmp_path: Path) -> None:
+async def test_archives_are_refused_by_an_earlier_node_and_at_its_level(
+    release: Path, tmp_path: Path
+) -> None:
     old = Shoald(tmp_path, environ=environ_of(release) | {"SHOAL_STORAGE_RESERVE_BYTES": "0"})
     try:
         await old.start()

@@ -59,7 +59,10 @@ class RemoteRetention(Retention):
         archive: str | None = None,
     ) -> RetentionPlan:
         named = pattern if name is None else name
-        policy = check_policy(with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive), BOUNDLESS)
+        policy = check_policy(
+            with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
+            BOUNDLESS,
+        )
         fields = msgspec.structs.asdict(policy)
         del fields["name"]
         body = wire.plain_body(fields)

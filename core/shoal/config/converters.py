@@ -106,7 +106,9 @@ def to_archives(value: Any) -> dict[str, Path]:
         texts = value if isinstance(value, list | tuple) else to_text(value).split(",")
         pairs = [to_text(text).partition("=")[::2] for text in texts]
     if not all(re.fullmatch(ARCHIVE_NAME, name) and path for name, path in pairs):
-        raise ValueError("write NAME=DIR, such as usb=/mnt/usb, with letters, digits, '_' and '-' in the name")
+        raise ValueError(
+            "write NAME=DIR, such as usb=/mnt/usb, with letters, digits, '_' and '-' in the name"
+        )
     if not len(pairs) == len(dict(pairs)) <= ARCHIVES_MAX:
         raise ValueError(f"write at most {ARCHIVES_MAX} archives, each with its own name")
     return {name: to_path(path) for name, path in pairs}

@@ -99,7 +99,9 @@ class NodeArchives:
     async def check(self, name: str) -> None:
         archive = self._archives.get(name)
         if archive is None:
-            raise self._unavailable(name, f"this node lacks it. To add it to the node, {_REMEDY.format(name)}")
+            raise self._unavailable(
+                name, f"this node lacks it. To add it to the node, {_REMEDY.format(name)}"
+            )
         if why := _reason(await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path):
             raise self._unavailable(name, why)
 

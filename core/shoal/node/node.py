@@ -395,7 +395,9 @@ class Node:
 
     async def archive_problems(self) -> list[str]:
         """Return why archives cannot be written, including those that a policy needs and this node lacks."""
-        policies = (each for memory in self.sequencer.decider.stores.values() for each in memory.state.policies)
+        policies = (
+            each for memory in self.sequencer.decider.stores.values() for each in memory.state.policies
+        )
         return await self.archives.problems({each.archive for each in policies if each.archive is not None})
 
     async def count_lags(self) -> None:

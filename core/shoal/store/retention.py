@@ -12,7 +12,13 @@ from typing import Final, NamedTuple
 from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS
-from shoal.model.machine.retention_policies import archives_of, check_policy, with_archive, end_behind_snapshot, with_conflicts
+from shoal.model.machine.retention_policies import (
+    archives_of,
+    check_policy,
+    end_behind_snapshot,
+    with_archive,
+    with_conflicts,
+)
 from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import EARLIEST_US, Exact
 from shoal.store.api import Retention
@@ -81,7 +87,8 @@ class LocalRetention(Retention):
         context = self._context
         named = pattern if name is None else name
         policy = check_policy(
-            with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive), context.limits
+            with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
+            context.limits,
         )
         if context.leadership.feature_level < CUTS:
             raise InvalidRequest(
@@ -267,7 +274,9 @@ class LocalRetention(Retention):
                     )
                 except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                     continue
-                except ArchiveUnavailable as error:  # health reports it, and streams without this archive go on
+                except (
+                    ArchiveUnavailable
+                ) as error:  # health reports it, and streams without this archive go on
                     failed.add(error.facts["archive"])
                 else:
                     removed += done.events

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds, pack
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import InvalidRequest, Ambiguous, NotFound, StreamNotFound, StreamTombstoned, Timeout
+from shoal.errors import Ambiguous, InvalidRequest, NotFound, StreamNotFound, StreamTombstoned, Timeout
 from shoal.model.machine.commands import (
     CutStream,
     DeleteSnapshots,

@@ -14,8 +14,6 @@ from tests.support.fixtures.archives import archived, disk
 from tests.support.fixtures.cluster import in_process_cluster, until
 from tests.support.fixtures.nodes import events
 
-pytestmark = pytest.mark.usefixtures("blocking_allowed")
-
 
 async def test_every_node_needs_the_archive_and_a_new_leader_continues_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import re
 import shutil
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+from blockbuster import BlockBuster
 
 from shoal.errors import DiskFull, InvalidRequest, Unavailable
 from shoal.node import archives
@@ -24,8 +25,6 @@ from shoal.testing.power_cut_images import images
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.archives import archived, disk, first_version, with_archives
 from tests.support.fixtures.nodes import events, inline, opened
-
-pytestmark = pytest.mark.usefixtures("blocking_allowed")
 
 MOVE: dict[str, Any] = {"keep_versions": 1, "require_snapshot": False, "archive": "usb"}
 
@@ -182,6 +181,14 @@ async def test_many_small_removals_leave_one_file(tmp_path: Path) -> None:
     assert [event.version for event in archived(usb)] == [*range(29)]
 
 
+@pytest.fixture
+def blocking_is_fine(nothing_blocks_the_loop: BlockBuster) -> Iterator[None]:
+    nothing_blocks_the_loop.deactivate()
+    yield
+    nothing_blocks_the_loop.activate()
+
+
+@pytest.mark.usefixtures("blocking_is_fine")
 async def test_a_power_cut_never_loses_a_range(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scavenging, "ARCHIVED_EVENTS", 4)
     usb = disk(tmp_path / "disk" / "usb")
@@ -203,5 +210,4 @@ async def test_a_power_cut_never_loses_a_range(tmp_path: Path, monkeypatch: pyte
                 firsts.add(await first_version(node.store("main")))
                 await node.store("main").streams.scavenge("s", **MOVE)
             assert archived(usb) == stored[:12], image.describe()
-            await asyncio.sleep(0)
     assert firsts == {0, 4, 8, 12}

@@ -16,7 +16,14 @@ import msgspec
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.time.corrections import Correction
 from shoal.security.tokens import Token
-from shoal.types import ArchivingPolicy, Beginning, Condition, RetentionPolicy, SubscriptionOptions, SubscriptionType
+from shoal.types import (
+    ArchivingPolicy,
+    Beginning,
+    Condition,
+    RetentionPolicy,
+    SubscriptionOptions,
+    SubscriptionType,
+)
 
 CODEC_VERSION = 1
 

@@ -11,8 +11,18 @@ import msgspec
 from shoal.base.wildcard import compile_wildcard, overlap
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name, check_text
-from shoal.types import ARCHIVE_NAME, MAX_VERSION, ArchivingPolicy, Limits, RetentionPlan, RetentionPolicy, Snapshot
+from shoal.types import (
+    ARCHIVE_NAME,
+    MAX_VERSION,
+    ArchivingPolicy,
+    Limits,
+    RetentionPlan,
+    RetentionPolicy,
+    Snapshot,
+)
 
+ARCHIVES_SINCE: Final = 3
+"""From this feature level on, a policy can name an archive."""
 MOST: Final = 100
 """The maximum number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000

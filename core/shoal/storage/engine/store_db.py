@@ -29,6 +29,7 @@ from shoal.model.machine.machine import (
     TimesCorrected,
     simple_changes,
 )
+from shoal.model.machine.retention_policies import with_archive
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionDeleted, SubscriptionState
@@ -49,7 +50,6 @@ from shoal.storage.tables.schema import CORRECTIONS, STORE_MIGRATIONS
 from shoal.storage.tables.sizes_db import BLOCK, add_sizes, forget_sizes
 from shoal.storage.tables.subscriptions_db import SubscriptionsDb
 from shoal.storage.tables.time_index import add_blocks, lacks_blocks
-from shoal.model.machine.retention_policies import with_archive
 from shoal.types import ArchivingPolicy
 
 _EVENT_COLUMNS = (
@@ -118,7 +118,9 @@ class StoreDb:
             int(meta.get("epoch_us", 0)),
             int(meta.get("deleted_ids", 0)),
             decode_corrections(meta.get(CORRECTIONS)),
-            tuple(with_archive(each, each.archive) for each in _decode_policies(meta["policies"])) if "policies" in meta else (),
+            tuple(with_archive(each, each.archive) for each in _decode_policies(meta["policies"]))
+            if "policies" in meta
+            else (),
         )
 
     @property

@@ -115,7 +115,9 @@ class ArchiveDirectory:
         for name in self._files.names(folder):
             if name.endswith(_UNFINISHED):
                 self._remove(folder / name)
-        own = [each for each in files_in(folder) if (each.writer, each.life_from) == (self._writer, life_from)]
+        own = [
+            each for each in files_in(folder) if (each.writer, each.life_from) == (self._writer, life_from)
+        ]
         events = [*self._small_predecessor(own, stream_id, first), *events]
         first = events[0].version
         name = f"{first:012d}-{last:012d}-{life_from}-{self._writer}-{next(self._numbers)}.jsonl.lz4"

@@ -7,9 +7,9 @@ from typing import Final
 
 from shoal.errors import InvalidRequest, StreamNotFound, Unavailable
 from shoal.model.machine.commands import CutStream
-from shoal.model.machine.feature_levels import ARCHIVES
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import together
+from shoal.model.machine.retention_policies import ARCHIVES_SINCE
 from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
@@ -57,9 +57,10 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
 
 def require_archive(context: StoreContext, name: str, *, everywhere: bool = False) -> None:
     """Raise InvalidRequest if the feature level has no archives, and otherwise the errors of `Archives.require`."""
-    if context.leadership.feature_level < ARCHIVES:
+    if context.leadership.feature_level < ARCHIVES_SINCE:
         raise InvalidRequest(
-            f"archives need feature level {ARCHIVES}: confirm it with `shoal cluster confirm`", pointer="archive"
+            f"archives need feature level {ARCHIVES_SINCE}: confirm it with `shoal cluster confirm`",
+            pointer="archive",
         )
     context.archives.require(name, everywhere=everywhere)
 
@@ -99,11 +100,15 @@ async def _archive(
     count = min(end - start, ARCHIVED_EVENTS)
     page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
     if (await live_head(context, stream_id)).life_from != head.life_from:
-        raise StreamNotFound(stream_id)  # it was deleted meanwhile, so the page may hold the events of a new stream
+        raise StreamNotFound(
+            stream_id
+        )  # it was deleted meanwhile, so the page may hold the events of a new stream
     # A concurrent removal may have taken the first events, or all of them.
     if not (events := [event for event in page.events if event.version < end]):
         if (first := (await live_head(context, stream_id)).visible_from) < end:
-            raise Unavailable(f"version {first} of {stream_id!r} could not be read for its archive: try again")
+            raise Unavailable(
+                f"version {first} of {stream_id!r} could not be read for its archive: try again"
+            )
         return end
     for name in names:
         await context.archives.write(name, Archived(context.name, context.history(), head.life_from, events))

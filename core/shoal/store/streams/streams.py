@@ -234,14 +234,22 @@ class LocalStreams(InProcessStreams):
             found = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
             require_cover(stream_id, found, end)
         stop = end if limit is None else min(end, head.visible_from + limit)
-        archives = sorted(archives_of(context.memory.state.policies, stream_id).union(filter(None, [archive])))
+        archives = sorted(
+            archives_of(context.memory.state.policies, stream_id).union(filter(None, [archive]))
+        )
         if dry_run:
             for name in archives if stop > head.visible_from else ():
                 await context.archives.check(name)
             size = await scavenging.size_before(context, stream_id, head, stop)
         else:
             stop, size = await scavenging.remove_before(
-                context, stream_id, head, stop, archives=archives, unsettled=unsettled, limited=limit is not None
+                context,
+                stream_id,
+                head,
+                stop,
+                archives=archives,
+                unsettled=unsettled,
+                limited=limit is not None,
             )
         held_by = [] if force else sorted(each.subscription for each in unsettled if each.held < wanted)
         return Scavenged(stream_id, stop, stop - head.visible_from, size, end - stop, dry_run, held_by)

@@ -80,7 +80,9 @@ class ArchivedStream:
         try:
             if not file.path.exists():  # the node has merged it into a larger file meanwhile
                 larger = (each for each in files_in(file.path.parent) if each.writer == file.writer)
-                source = next((each for each in larger if each.first <= file.first <= file.last <= each.last), file)
+                source = next(
+                    (each for each in larger if each.first <= file.first <= file.last <= each.last), file
+                )
             for event in events_in(source, self._stream_id):
                 if file.first <= event.version <= file.last:
                     last = event.version

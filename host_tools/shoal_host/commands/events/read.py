@@ -84,7 +84,9 @@ def read(
     with EventOutput(count, as_json=as_json, as_csv=as_csv, bom=bom) as output:
         if archives:
             when = between(since, until) or ALWAYS
-            _read_archived(output, archives, target.store, stream_id, start=start, when=when, backward=backward)
+            _read_archived(
+                output, archives, target.store, stream_id, start=start, when=when, backward=backward
+            )
             return
 
         async def pages(store: Store) -> StreamPage:

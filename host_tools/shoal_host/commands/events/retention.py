@@ -19,7 +19,6 @@ from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.prompts import agreed
 from shoal_host.terminal.reading_line import human_bytes
 
-
 archive_option = click.option(
     "--archive",
     type=NAME,
@@ -154,7 +153,12 @@ def _age(age_ms: int) -> str:
 def _described(policy: RetentionPolicy) -> str:
     age, count, size = _limits(policy)
     streams = "" if policy.pattern == policy.name else f"streams {policy.pattern}"
-    facts = ", ".join(filter(None, (streams, age, count and f"{count} events", size, policy.archive and f"archive {policy.archive}")))
+    facts = ", ".join(
+        filter(
+            None,
+            (streams, age, count and f"{count} events", size, policy.archive and f"archive {policy.archive}"),
+        )
+    )
     return visible(f"'{policy.name}' ({facts})")
 
 

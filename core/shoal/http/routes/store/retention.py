@@ -17,7 +17,8 @@ from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 
 _Limit = Annotated[int, Meta(ge=1, le=MAX_VERSION)]
 ArchiveName = Annotated[
-    str, Meta(description="The name of an archive in the node's configuration, never a path.", examples=["usb"])
+    str,
+    Meta(description="The name of an archive in the node's configuration, never a path.", examples=["usb"]),
 ]
 
 
