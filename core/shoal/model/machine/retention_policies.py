@@ -21,8 +21,6 @@ from shoal.types import (
     Snapshot,
 )
 
-ARCHIVES_SINCE: Final = 3
-"""From this feature level on, a policy can name an archive."""
 MOST: Final = 100
 """The maximum number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000

@@ -46,6 +46,7 @@ from shoal.storage.tables.deletions_db import (
     keep_removed,
 )
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
+from shoal.storage.tables.related_index import index_rows, unindex
 from shoal.storage.tables.schema import CORRECTIONS, STORE_MIGRATIONS
 from shoal.storage.tables.sizes_db import BLOCK, add_sizes, forget_sizes
 from shoal.storage.tables.subscriptions_db import SubscriptionsDb
@@ -251,6 +252,7 @@ class StoreDb:
         if own_times:  # empty at feature level 1, whose files lack `occurred_us`
             self.db.connection.executemany("UPDATE event SET occurred_us=? WHERE position=?", own_times)
         self._index_tags(appended)
+        index_rows(self.db.connection, appended)
         for row in appended:
             place = self._streams[row[STREAM_ID]][0], row[VERSION] // BLOCK
             self._sizes[place] = self._sizes.get(place, 0) + row_bytes(row) + EVENT_ROW_BYTES
@@ -416,6 +418,7 @@ class StoreDb:
                 tag = self._tag(name)
                 execute("DELETE FROM tagged WHERE tag=? AND position=?", (tag, position))
                 self._tag_counts[tag] = self._tag_counts.get(tag, 0) - 1
+        unindex(self.db.connection, condition, values)
         execute(f"DELETE {events}", values)
 
     def _save_snapshot(self, change: SnapshotSaved) -> None:

@@ -7,9 +7,9 @@ from typing import Final
 
 from shoal.errors import InvalidRequest, StreamNotFound, Unavailable
 from shoal.model.machine.commands import CutStream
+from shoal.model.machine.feature_levels import ARCHIVES
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import together
-from shoal.model.machine.retention_policies import ARCHIVES_SINCE
 from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
@@ -57,9 +57,9 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
 
 def require_archive(context: StoreContext, name: str, *, everywhere: bool = False) -> None:
     """Raise InvalidRequest if the feature level has no archives, and otherwise the errors of `Archives.require`."""
-    if context.leadership.feature_level < ARCHIVES_SINCE:
+    if context.leadership.feature_level < ARCHIVES:
         raise InvalidRequest(
-            f"archives need feature level {ARCHIVES_SINCE}: confirm it with `shoal cluster confirm`",
+            f"archives need feature level {ARCHIVES}: confirm it with `shoal cluster confirm`",
             pointer="archive",
         )
     context.archives.require(name, everywhere=everywhere)

@@ -36,7 +36,7 @@ class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class PolicyList(msgspec.Struct, frozen=True):
-    """All retention policies, sorted by name. `archives` maps the name of each policy with an archive to that archive."""
+    """All retention policies, sorted by name. `archives` maps the name of a policy to its archive, if any."""
 
     policies: list[RetentionPolicy]
     archives: dict[str, str]
