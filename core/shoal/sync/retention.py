@@ -25,10 +25,16 @@ class Retention:
         max_age_ms: int | None = None,
         max_count: int | None = None,
         max_bytes: int | None = None,
+        archive: str | None = None,
     ) -> RetentionPlan:
         return self._loop.call(
             self._retention.set(
-                pattern, name=name, max_age_ms=max_age_ms, max_count=max_count, max_bytes=max_bytes
+                pattern,
+                name=name,
+                max_age_ms=max_age_ms,
+                max_count=max_count,
+                max_bytes=max_bytes,
+                archive=archive,
             )
         )
 

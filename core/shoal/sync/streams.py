@@ -269,6 +269,7 @@ class Streams:
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> Scavenged:
         return self._loop.call(
             self._streams.scavenge(
@@ -280,6 +281,7 @@ class Streams:
                 force=force,
                 limit=limit,
                 dry_run=dry_run,
+                archive=archive,
             )
         )
 
@@ -295,6 +297,7 @@ class Streams:
         force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
+        archive: str | None = None,
     ) -> ScavengedStreams:
         return self._loop.call(
             self._streams.scavenge_matching(
@@ -307,6 +310,7 @@ class Streams:
                 force=force,
                 limit=limit,
                 dry_run=dry_run,
+                archive=archive,
             )
         )
 
