@@ -13,11 +13,13 @@ from typing import Any, BinaryIO, Final, Literal
 from zlib import crc32
 
 import msgspec
+from msgspec import UNSET, Raw
 
 from shoal.accel import archive
+from shoal.base.ids import unpack
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model import event_json
-from shoal.types import JSON, Event, Snapshot
+from shoal.types import JSON, Event, Snapshot, timestamp
 
 Compression = Literal["zstd", "lz4"]
 
@@ -31,6 +33,7 @@ SUFFIXES: Final[dict[str, Compression | None]] = {".jsonl": None, ".jsonl.zst": 
 _MAGIC: Final[dict[bytes, Compression]] = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
 _PIECE_BYTES: Final = 256 * 1024
 _CHECK: Final = b',"check":"%08x"}'
+_LINE: Final = b"%b" + _CHECK + b"\n"
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _OWN_LINE: Final = b'{"shoal":'
 
@@ -95,10 +98,7 @@ class Writer:
                 fields = {"shoal": "beginning"} | msgspec.structs.asdict(item) | {"snapshot": snapshot}
                 self._lines.append(self._line(fields))
             else:
-                shown = event_json.event(item, JSON)
-                if shown.clock_time is msgspec.UNSET:
-                    msgspec.structs.force_setattr(shown, "clock_time", shown.timestamp)
-                self._lines.append(self._line(shown))
+                self._lines.append(self._line(_shown(item)))
                 self.events += 1
         part, self._lines = b"".join(self._lines), []
         try:
@@ -119,7 +119,32 @@ class Writer:
                 f"an event or snapshot exceeds the {LINE_BYTES:,} bytes of a line: use `shoal backup` instead"
             )
         self._check = crc32(fields, self._check)
-        return b"%b%b\n" % (fields, _CHECK % self._check)
+        return _LINE % (fields, self._check)
+
+
+def _shown(event: Event) -> event_json.RecordedEvent:
+    """Return the event as in a response, but always with its `clock_time`."""
+    if event.content_type or event.metadata_type:
+        return msgspec.structs.replace(event_json.event(event, JSON), clock_time=event.clock_time)
+    # Most events have only JSON. Converting them here is twice as fast.
+    time = timestamp(event.epoch_us)
+    return event_json.RecordedEvent(
+        event.stream_id,
+        event.version,
+        event.position,
+        event.epoch_us,
+        time,
+        unpack(event.id_raw),
+        event.event_type,
+        JSON,
+        JSON,
+        Raw(event.tags_raw) if event.tags_raw else (),
+        Raw(event.data_raw),
+        UNSET,
+        Raw(event.metadata_raw) if event.metadata_raw else {},
+        UNSET,
+        time if event.clock_raw in (None, event.epoch_us) else event.clock_time,
+    )
 
 
 class Reader:

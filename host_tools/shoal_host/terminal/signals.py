@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import threading
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
@@ -24,8 +25,9 @@ def run_until_signalled(work: Coroutine[Any, Any, T]) -> T:
 
     async def cancelled_by_signals() -> T:
         working = asyncio.ensure_future(work)
-        for number in ending_signals():
-            asyncio.get_running_loop().add_signal_handler(number, working.cancel)
+        if threading.current_thread() is threading.main_thread():  # no other thread can handle signals
+            for number in ending_signals():
+                asyncio.get_running_loop().add_signal_handler(number, working.cancel)
         return await working
 
     try:

@@ -107,18 +107,26 @@ class Export:
         return None
 
     async def _forget_streams(self) -> None:
-        """Check that the streams read so far still exist. A deleted stream may have lost events before their turn."""
+        """Check that the streams read so far lost no events before the export reached them."""
         unseen, self._last_versions = self._last_versions, {}
         after = None
         while unseen:
             page = await self._store.streams.list_page(
-                "", self._selection.stream_pattern, after, 10 * PAGE, consistency=self._consistency
+                "", self._selection.stream_pattern, after, PAGE, consistency=self._consistency
             )
             for stream in page.streams:
-                unseen.pop(stream.stream_id, None)
+                last = unseen.pop(stream.stream_id, stream.version)
+                if self._whole_streams and self.position == self.head and last < stream.version:
+                    await self._require_next(stream.stream_id, last + 1)
             after = page.next
             if unseen and after is None:
                 raise _removed(min(unseen))
+
+    async def _require_next(self, stream_id: str, version: int) -> None:
+        """Check that the stream's first event that is not exported still exists, and so came after `head`."""
+        page = await self._store.streams.read_page(stream_id, version, 1, consistency=self._consistency)
+        if any(event.version != version for event in page.events):
+            raise _removed(stream_id)
 
 
 def _removed(stream_id: str) -> Unavailable:

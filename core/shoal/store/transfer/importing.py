@@ -153,7 +153,7 @@ class Import:
             saved = exact_value(snapshot.data_raw, snapshot.content_type)
             version, state = (
                 stored.version,
-                aggregates.foldl(aggregates.fields([event], exact_value), saved, exact=True),
+                aggregates.foldl([event], saved, exact=True),
             )
         if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
             metadata = _value(snapshot.metadata_raw, snapshot.metadata_type)

@@ -155,8 +155,16 @@ async def _read(source: Export, take: Callable[[list[Event | Beginning]], object
     events = 0
     with LongWork("exporting", total=source.head) as work:
         async with aclosing(source.pages()) as pages:
-            async for items in pages:
-                await asyncio.to_thread(take, items)
+            items = await anext(pages, None)
+            while items is not None:
                 events += sum(isinstance(item, Event) for item in items)
+                # Request the next page first, so that the node reads it while this page is written.
+                following = asyncio.ensure_future(anext(pages, None))
+                try:
+                    await asyncio.to_thread(take, items)
+                    items = await following
+                finally:
+                    following.cancel()
+                    await asyncio.gather(following, return_exceptions=True)
                 work.advance(source.position - work.done)
     return events

@@ -119,7 +119,8 @@ def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
     if job.awaiting_snapshot:
         names = ", ".join(map(repr, job.awaiting_snapshot))
         error.add_note(f"the aggregates of {names:.200} are wrong until the import is complete")
-    error.add_note("the import can be repeated: nothing is stored twice")
+    if job.stored or job.in_flight:
+        error.add_note("the import can be repeated: nothing is stored twice")
 
 
 def _counts(job: Import) -> dict[str, int]:

@@ -1,0 +1,321 @@
+"""`shoal export`, `shoal import`, `shoal verify FILE` and `GET /v1/export` move events without losing or repeating any."""
+
+from __future__ import annotations
+
+import asyncio
+import csv
+import errno
+import json
+from collections.abc import AsyncIterator
+from decimal import Decimal
+from io import BytesIO
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import pytest
+import pytest_asyncio
+from click.testing import CliRunner
+from msgspec import Raw
+
+from shoal import ANY_VERSION, NewEvent, connect
+from shoal.base.tagged import Sum
+from shoal.errors import Unavailable
+from shoal.export_file import Header, Reader, Writer
+from shoal.http.routes.store import export as route
+from shoal.store.api import Store
+from shoal.store.transfer import exporting, importing
+from shoal.types import EventFilter
+from shoal_host.group import main
+from tests.support.fixtures.http_node import HttpNode
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+ODD = [
+    NewEvent(
+        "t", {"big": 2**70, "exact": Decimal("0.10000000000000000001")}, {"k": "v"}, ["b", "a"], "own id"
+    ),
+    NewEvent("t", b"\xff\x00\n", data_content_type="image/png", occurred_at="1970-01-03T00:00:00Z"),
+    NewEvent("t", {"bytes": b"\x01"}, {"bytes": b"\x02"}, occurred_at="2020-01-01T00:00:00.000001Z"),
+    NewEvent("u", Raw(b'"two\\nlines \xc3\xbc"')),
+    NewEvent("u", None),
+]
+
+
+class Board(NamedTuple):
+    """A store of its own on the shared node."""
+
+    url: str
+    store: Store
+
+    async def shoal(self, *arguments: str | Path, code: int = 0) -> str:
+        target = () if arguments[0] == "verify" else ("--url", self.url, "--store", self.store.name)
+        words = [*map(str, arguments), *target]
+        result = await asyncio.to_thread(CliRunner().invoke, main, words, catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return result.output
+
+    async def add(self, stream_id: str, *events: NewEvent) -> None:
+        await self.store.streams.append(stream_id, ANY_VERSION, events)
+
+    async def count_to(self, stream_id: str, last: int) -> None:
+        await self.add(stream_id, *(NewEvent("t", {"n": Sum(n)}) for n in range(1, last + 1)))
+
+    async def content(self) -> list[tuple[Any, ...]]:
+        return [
+            (
+                e.stream_id,
+                e.event_id,
+                e.event_type,
+                e.data_raw,
+                e.content_type,
+                e.metadata,
+                e.tags,
+                e.clock_us,
+            )
+            for e in await self.store.streams.read_all(count=None)
+        ]
+
+
+async def board(node: HttpNode) -> AsyncIterator[Board]:
+    name = uuid4().hex
+    await node.call("PUT", f"/v1/stores/{name}")
+    async with connect(node.url, store=name) as store:
+        yield Board(node.url, store)
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def old(shared_node: HttpNode) -> AsyncIterator[Board]:
+    async for each in board(shared_node):
+        yield each
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def new(shared_node: HttpNode) -> AsyncIterator[Board]:
+    async for each in board(shared_node):
+        yield each
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return tmp_path / "events.jsonl"
+
+
+@pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.zst", "a.jsonl.lz4"])
+async def test_everything_survives_and_nothing_is_stored_twice(
+    old: Board, new: Board, tmp_path: Path, name: str
+) -> None:
+    await old.add("a/ü", *ODD)
+    await old.count_to("b", 2)
+    assert "7 events" in await old.shoal("export", tmp_path / name)
+    assert "7 events were stored, 0 were" in await new.shoal("import", tmp_path / name)
+    for each in (new, old):
+        assert "0 events were stored, 7 were" in await each.shoal("import", tmp_path / name)
+    assert await new.content() == await old.content()
+
+
+async def test_append_accepts_what_read_prints(old: Board, new: Board, tmp_path: Path) -> None:
+    await old.add("s", *ODD)
+    (tmp_path / "page.json").write_text(await old.shoal("read", "s", "--json"))
+    await new.shoal("append", "s", "-", "--file", tmp_path / "page.json")
+    assert await new.content() == await old.content()
+
+
+async def test_apostrophes_are_removed_only_from_tables_of_read(
+    old: Board, new: Board, tmp_path: Path
+) -> None:
+    data = {"a": "-dry", "b": "'=x;@y", "c": "'plain", "=d": "-5"}
+    await old.add("s", NewEvent("t", data))
+    (tmp_path / "own.csv").write_text(await old.shoal("read", "s", "--csv"))
+    (tmp_path / "other.csv").write_text("a,b\n'-dry,1\n")
+    for name in ("own", "other"):
+        await new.shoal("append", name, "t", "--file", tmp_path / f"{name}.csv")
+    own, other = await new.store.streams.read_all()
+    assert (own.data.items() >= data.items(), other.data["a"]) == (True, "'-dry")
+
+
+async def test_known_ids_count_whatever_their_time_unless_the_content_differs(
+    old: Board, new: Board, file: Path
+) -> None:
+    events = [NewEvent("t", n, event_id=f"e{n}") for n in range(4)]
+    for name in ("same", "removed", "other"):
+        await old.add(name, *events)
+    await new.add("same", *events[:2])
+    await new.add("removed", *events[:3])
+    await new.store.streams.scavenge("removed", keep_versions=1, require_snapshot=False)
+    await new.add("other", NewEvent("t", "changed", event_id="e2"))
+    await old.shoal("export", file)
+    output = await new.shoal("import", file, code=3)
+    assert "refused stream 'other', line 12: the store has another event with the id 'e2'" in output
+    assert "3 events were stored, 5 were already there, 4 of refused" in output
+    assert [await new.store.streams.get_version(name) for name in ("same", "removed", "other")] == [3, 3, 0]
+
+
+async def test_a_deleted_stream_comes_back_only_on_request(old: Board, file: Path) -> None:
+    await old.count_to("s", 2)
+    await old.shoal("export", file)
+    await old.store.streams.delete("s")
+    assert "--reuse-ids" in await old.shoal("import", file, code=3)
+    assert "2 events were stored" in await old.shoal("import", file, "--reuse-ids")
+
+
+async def test_the_order_between_streams_can_be_kept(old: Board, new: Board, file: Path) -> None:
+    for name in "abab":
+        await old.count_to(name, 1)
+    await old.shoal("export", file)
+    await new.shoal("import", file, "--keep-order")
+    assert await new.content() == await old.content()
+
+
+async def cut(board: Board, snapshot: int | None) -> None:
+    """Give the stream `s` the sum 21 in six events, and remove the first three."""
+    await board.count_to("s", 6)
+    if snapshot is not None:
+        state = (await board.store.aggregate("s", at=snapshot, finalize=False)).state
+        await board.store.snapshots.save("s", snapshot, state)
+    await board.store.streams.scavenge("s", before_version=3, require_snapshot=False)
+
+
+@pytest.mark.parametrize("snapshot", [2, 3, 5])
+async def test_a_snapshot_keeps_the_aggregate_right(
+    old: Board, new: Board, file: Path, snapshot: int
+) -> None:
+    await cut(old, snapshot)
+    await old.shoal("export", file)
+    for each in (new, new, old):
+        await each.shoal("import", file)
+        assert (await each.store.aggregate("s")).state == {"n": 21}
+
+
+@pytest.mark.parametrize("snapshot", [None, 2])
+async def test_a_stream_whose_aggregate_would_be_wrong_is_refused(
+    old: Board, new: Board, file: Path, snapshot: int | None
+) -> None:
+    await cut(old, snapshot)
+    await old.count_to("whole", 1)
+    if snapshot is not None:
+        await new.count_to("s", 1)
+    await old.shoal("export", file)
+    output = await new.shoal("import", file, code=3)
+    assert "aggregate would be wrong" in output
+    assert "1 events were stored" in output
+    assert "3 events were stored" in await new.shoal("import", file, "--no-snapshot")
+
+
+async def test_archives_must_come_oldest_first_and_may_overlap(
+    old: Board, new: Board, tmp_path: Path
+) -> None:
+    await old.count_to("s", 6)
+    events = await old.store.streams.read("s")
+    for name, part in (("1", events[:3]), ("2", events[2:4]), ("3", events[4:])):
+        writer = Writer(Header("archive"), "lz4")
+        (tmp_path / name).write_bytes(writer.encode(part) + writer.end())
+    assert "lacks its events before version 4" in await new.shoal("import", tmp_path / "3", code=3)
+    await new.shoal("import", *(tmp_path / name for name in "1231"))
+    assert await new.content() == await old.content()
+
+
+async def test_a_damaged_file_is_refused_with_what_was_stored(
+    old: Board, new: Board, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(importing, "BATCH_EVENTS", 2)
+    await old.count_to("s", 6)
+    await old.shoal("export", file)
+    whole = file.read_bytes()
+    file.write_bytes(whole.replace(b'"$sum":4', b'"$sum":9'))
+    output = await new.shoal("import", file, code=7)
+    assert "line 5 does not match its checksum" in output
+    assert "2 events were stored" in output
+    file.write_bytes(whole)
+    assert "4 events were stored, 2 were" in await new.shoal("import", file)
+
+
+async def test_an_export_is_one_cut_and_fails_if_a_removal_overtakes_it(
+    old: Board, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exporting, "PAGE", 2)
+    await old.count_to("s", 6)
+    exports = [exporting.Export(old.store, EventFilter()) for _ in range(4)]
+    pages = [export.pages() for export in exports]
+    for export, each in zip(exports, pages, strict=True):
+        await export.start()
+        await anext(each)
+    await old.count_to("s", 2)
+    assert [item.version async for page in pages[0] for item in page] == [2, 3, 4, 5]
+    for each, before in zip(pages[1:], (3, 7, None), strict=True):
+        if before is None:
+            await old.store.streams.delete("s")
+        else:
+            await old.store.streams.scavenge("s", before_version=before, require_snapshot=False)
+        with pytest.raises(Unavailable, match="were removed during the export"):
+            [page async for page in each]
+
+
+async def test_a_failed_export_leaves_no_file_and_replaces_none(
+    old: Board, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(_: Writer) -> bytes:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Writer, "end", full)
+        assert "the disk has no space" in await old.shoal("export", file, code=1)
+    assert not list(file.parent.iterdir())
+    file.write_text("mine")
+    assert "already exists" in await old.shoal("export", file, code=2)
+    assert file.read_text() == "mine"
+
+
+async def test_tables_have_columns_for_late_and_changing_fields(old: Board, tmp_path: Path) -> None:
+    import pyarrow.parquet as pq
+
+    first, second = (
+        {"n": 1, "mixed": 1, "long": 2**53 + 1},
+        {"n": 0.5, "mixed": "x", "long": 0.5, "a": {"b": True}},
+    )
+    await old.add("s", NewEvent("t", first), NewEvent("t", second), NewEvent("left out", 1))
+    for name in ("a.csv", "a.parquet"):
+        await old.shoal("export", tmp_path / name, "--type", "t")
+    assert [row["a.b"] for row in csv.DictReader((tmp_path / "a.csv").read_text().splitlines())] == [
+        "",
+        "true",
+    ]
+    assert pq.read_table(tmp_path / "a.parquet", columns=[*first, "a.b"]).to_pydict() == {
+        "n": [1.0, 0.5],
+        "mixed": ["1", "x"],
+        "long": ["9007199254740993", "0.5"],
+        "a.b": [None, True],
+    }
+
+
+async def test_a_signature_finds_every_kind_of_change(old: Board, file: Path) -> None:
+    await old.count_to("s", 1)
+    key, other = file.with_name("key"), file.with_name("other")
+    public = json.loads((await old.shoal("export", file, "--sign", key, "--json")).splitlines()[-1])[
+        "public_key"
+    ]
+    assert public in await old.shoal("export", file.with_name("again.csv"), "--sign", key)
+    await old.shoal("export", file.with_name("other.csv"), "--sign", other)
+    for given in (public, f"{key}.pub"):
+        assert "is valid" in await old.shoal("verify", file, "--key", given)
+    await old.shoal("verify", file, "--key", f"{other}.pub", code=7)
+    await old.shoal("verify", file, "--key", key, code=2)
+    whole = file.read_bytes()
+    for changed in (whole[:-1], whole + b"\n", whole.replace(b"\n", b" ", 1)):
+        file.write_bytes(changed)
+        assert "does not match its signature" in await old.shoal("verify", file, "--key", public, code=7)
+
+
+async def test_the_route_streams_the_same_file(
+    old: Board, shared_node: HttpNode, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cut(old, 2)
+    await old.count_to("left out", 1)
+    await old.shoal("export", file, "--pattern", "s")
+    path = f"/v1/stores/{old.store.name}/export?stream_pattern=s"
+    assert (await shared_node.call("GET", path)).body == file.read_bytes()
+    packed = (await shared_node.call("GET", f"{path}&format=jsonl.zst")).body
+    assert len(packed) < file.stat().st_size
+    assert list(Reader(BytesIO(packed))) == list(Reader(BytesIO(file.read_bytes())))
+    monkeypatch.setattr(route, "EXPORTS_AT_ONCE", 0)
+    assert (await shared_node.call("GET", path)).code == "too-busy"
