@@ -25,8 +25,8 @@ from shoal.types import (
     StreamPage,
 )
 
-PAYLOADS_PAGE = 2_000
-"""The number of payloads that an aggregate reads at once. Folding them holds the event loop for a few milliseconds."""
+PAYLOADS_PAGE = 1_000
+"""The number of payloads that an aggregate reads at once. Folding them holds the event loop for about a millisecond."""
 TAIL_PAGE = 500
 TAIL_BYTES = 256 * 1024
 """The size limit for one page of `Streams.tail`. It is small because a node may serve hundreds of such calls."""
