@@ -20,9 +20,10 @@ MODULES = {
     "streams.py": (api.Streams, api.Snapshots),
     "subscriptions.py": (api.Subscriptions,),
     "retention.py": (api.Retention,),
+    "causation.py": (api.Causation,),
 }
 WRAPPERS = {"tail": "Tail", "subscribe": "Consumer"}
-"""For each method that is not a coroutine, the hand-written class that makes its result blocking."""
+"""For each method whose result is asynchronous, the hand-written class that makes its result blocking."""
 
 # Ruff removes the imports that a module does not use.
 HEADER = '''"""{title}, with blocking calls. `make sync` generates this file from `shoal.store.api`."""
@@ -34,6 +35,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from shoal.store import api
+from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
 from shoal.sync.consumer import Consumer
 from shoal.sync.loop import LoopThread
 from shoal.sync.tail import Tail
@@ -61,9 +63,11 @@ def method_source(method, target: str) -> str:
     call = f"self._{target}.{node.name}({', '.join(passed)})"
     if isinstance(node, ast.AsyncFunctionDef):
         returns, result = ast.unparse(node.returns), f"self._loop.call({call})"
-    else:
+    elif node.name in WRAPPERS:
         returns = WRAPPERS[node.name]
         result = f"{returns}(self._loop, {call})"
+    else:
+        returns, result = ast.unparse(node.returns), call
     body = result if returns == "None" else f"return {result}"
     return f"    def {node.name}({ast.unparse(parameters)}) -> {returns}:\n        {body}\n"
 

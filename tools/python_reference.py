@@ -15,6 +15,7 @@ import shoal
 from shoal import aggregator, errors, telemetry, types
 from shoal.gateway import Gateway
 from shoal.store import api
+from shoal.store.common import causation_walk
 
 LINE_WIDTH: Final = 100
 
@@ -129,6 +130,11 @@ def _values(names: str) -> str:
     return "\n".join(_value(getattr(types, name)) for name in names.split())
 
 
+def _causation() -> str:
+    values = (causation_walk.TracedEvent, causation_walk.Chain, causation_walk.Graph, causation_walk.Edge)
+    return "\n".join([_members("store.causation", api.Causation), *map(_value, values)])
+
+
 def _telemetry_events() -> str:
     names = {value: name for name, value in vars(telemetry).items() if isinstance(value, tuple)}
     rows = [
@@ -159,6 +165,7 @@ PARTS: Final[dict[str, Callable[[], str]]] = {
     "consumer": partial(_members, "consumer", api.Consumer),
     "snapshots": partial(_members, "store.snapshots", api.Snapshots),
     "retention": partial(_members, "store.retention", api.Retention),
+    "causation": _causation,
     "aggregator": partial(_functions, "aggregator", aggregator, "aggregate foldl foldr finalize"),
     "telemetry": partial(
         _functions, "telemetry", telemetry, "attach detach attach_default_handler detach_default_handler"

@@ -13,8 +13,8 @@ programs must allow for these rules, which prevent lost and duplicated events:
   particular, 0 does not match a missing stream.
 - Retries end when the call times out, and a version conflict is never retried.
 
-There are no methods for schemas, links, causation and channels. Use `Gateway.store` for the operations that have no
-method here, such as `streams.scavenge` and appends with `skip_known`.
+There are no methods for schemas, links and channels. Use `Gateway.store` for the operations that have no
+method here, such as `causation.get_chain`, `streams.scavenge` and appends with `skip_known`.
 """
 
 from __future__ import annotations

@@ -16,6 +16,7 @@ from shoal.base.decimals import exact_value
 from shoal.base.ids import EventIds
 from shoal.base.tagged import read_tag
 from shoal.client import wire
+from shoal.client.causation import RemoteCausation
 from shoal.client.environment import token_of, urls_of
 from shoal.client.http_request import HttpExchange, trusting
 from shoal.client.members import is_node_url
@@ -30,7 +31,7 @@ from shoal.errors import ConfigError, InvalidRequest, ShoalError
 from shoal.model.machine.payload import check_stream_id
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.security.tokens import check_sendable
-from shoal.store.api import Retention, Snapshots, Store, Streams, Subscriptions, documented_by
+from shoal.store.api import Causation, Retention, Snapshots, Store, Streams, Subscriptions, documented_by
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.types import AggregateResult, Consistency, Moment, decode_payload
 
@@ -50,6 +51,7 @@ class RemoteStore:
         self.snapshots: Snapshots = RemoteSnapshots(transport)
         self.subscriptions: Subscriptions = RemoteSubscriptions(transport, name)
         self.retention: Retention = RemoteRetention(transport)
+        self.causation: Causation = RemoteCausation(transport)
         self._transport = transport
 
     @property

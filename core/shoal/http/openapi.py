@@ -202,6 +202,7 @@ def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
             "not": {"enum": [".", ".."]},
         },
         "event_id": {"type": "string", "minLength": 1, "maxLength": limits.event_id_bytes},
+        "id": {"type": "string", "minLength": 1},
         "version": {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
         "service": {"type": "string", "pattern": SERVICE_PATTERN},
         "sha256": {"type": "string", "pattern": SHA256_PATTERN},

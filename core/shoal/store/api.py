@@ -25,6 +25,7 @@ from typing import Any, Literal, Protocol, Self, TypeVar
 from shoal.errors import BeginningRemoved
 from shoal.model.reads.query import batch, tags_filter, types_filter
 from shoal.model.time.timestamps import parse_timestamp
+from shoal.store.common.causation_api import Causation as Causation  # noqa: PLC0414 - a part of this interface
 from shoal.store.common.pages import follow, following
 from shoal.types import (
     ANY_VERSION,
@@ -732,6 +733,10 @@ class Store(Protocol):
     @property
     def retention(self) -> Retention:
         """The policies that remove old events automatically."""
+
+    @property
+    def causation(self) -> Causation:
+        """The causes, effects and correlations of events."""
 
     async def aggregate(
         self,

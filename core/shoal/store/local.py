@@ -13,6 +13,7 @@ from shoal.store.documents import PrivateDocument, RevisedDocuments
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
+from shoal.store.streams.causation import LocalCausation
 from shoal.store.streams.scans import LocalScans
 from shoal.store.streams.snapshots import LocalSnapshots
 from shoal.store.streams.stream_reads import read_payloads
@@ -37,6 +38,7 @@ class LocalStore:
         self.subscriptions = LocalSubscriptions(context, self.streams)
         self.corrections = LocalCorrections(context)
         self.scans = LocalScans(context)
+        self.causation = LocalCausation(context)
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
         self.require_history = context.require_history

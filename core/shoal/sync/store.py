@@ -10,6 +10,7 @@ from typing import Any, Literal, Self
 
 from shoal import client
 from shoal.store import api
+from shoal.sync.causation import Causation
 from shoal.sync.loop import LoopThread
 from shoal.sync.retention import Retention
 from shoal.sync.streams import Snapshots, Streams
@@ -46,6 +47,10 @@ class Store:
     @property
     def retention(self) -> Retention:
         return Retention(self._loop, self._store.retention)
+
+    @property
+    def causation(self) -> Causation:
+        return Causation(self._loop, self._store.causation)
 
     def aggregate(
         self,

@@ -34,6 +34,9 @@ CONFINED = {
     "/scavenge",
     "/series",
     "/related",
+    "/export",
+    "/correlations/{id}",
+    *(f"/events/{{event_id}}/{part}" for part in ("cause", "effects", "chain", "graph")),
 }
 """Routes without a stream in their path that a limited token may use, because they filter their responses."""
 NODE_ROUTES = {

@@ -94,6 +94,17 @@ REQUESTS: dict[str, list[Request]] = {
         for after in (0, 120, 170)
     ],
     "GET /related": paged("correlation_id=c"),
+    "GET /export": [
+        Request(f"?{one}", accept="*/*")
+        for one in ("format=jsonl", "types=a,secret", "stream_pattern=secret", f"since={SECONDS}")
+    ],
+    "GET /events/{event_id}/cause": each("", "stream=kitchen-1", "stream=secret"),
+    "GET /events/{event_id}/effects": each(
+        "limit=1", "limit=2&after=150", "stream=kitchen-1", "stream=secret"
+    ),
+    "GET /events/{event_id}/chain": each("", "limit=1", "stream=kitchen-1", "stream=secret"),
+    "GET /events/{event_id}/graph": each("", "limit=3", "format=dot", "format=mermaid&stream=kitchen-1"),
+    "GET /correlations/{id}": each("", "limit=2", "limit=2&after=150"),
     "GET /series": each(
         *(f"field={field}&type={name}" for field in ("n", "secret") for name in ("a", "b", "secret")),
         *("field=n&type=a&stream=kitchen-1", "field=n&stream=kitchen-1", "field=n&stream=secret"),
@@ -134,7 +145,8 @@ REQUESTS: dict[str, list[Request]] = {
 """A route that is not listed gets one request without parameters. Some request to each route must succeed."""
 IDS = {
     "stream_id": ("kitchen-1", "kitchen-404", "secret"),
-    "event_id": ("crowded", "twice", "other", "secret"),
+    "event_id": ("crowded", "twice", "other", "secret", "own-88", "c"),
+    "id": ("c", "secret"),
     "name": ("own", "other", "none"),
     "version": ("1",),
 }
@@ -148,10 +160,13 @@ VOLATILE = re.compile(
 def event(random: Random, event_id: str, words: str, padding: int = 0) -> NewEvent:
     """An event whose type, tags and field are among `words`."""
     names = words.split()
+    cause = (
+        "crowded" if event_id == "twice" else Random(event_id).choice(("crowded", "twice", "secret", "other"))
+    )
     return NewEvent(
         random.choice(names[:2]),
         {names[-1]: random.randrange(100), "text": "." * padding},
-        metadata={"correlation_id": "c" if random.random() < 0.5 else event_id},
+        metadata={"correlation_id": "c" if random.random() < 0.5 else event_id, "causation_id": cause},
         tags=random.sample(names[2:-1], random.randrange(3)),
         event_id=event_id,
     )
@@ -241,7 +256,9 @@ def route_order(route: Route[Any]) -> int:
     Routes that read events come first, while some events are still in memory. Routes that remove or lease something
     come last.
     """
-    if route.path in ("/streams", "/events", "/query", "/series", "/related"):
+    if route.path in ("/streams", "/events", "/query", "/series", "/related", "/export"):
+        return 0
+    if route.path.startswith(("/events/", "/correlations/")):
         return 0
     if route.method == "DELETE":
         return 6 if route.path == "/streams/{stream_id}" else 5
@@ -314,7 +331,7 @@ async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path
             ],
         }.items():
             pages = [await client.get(f"/v1/{selection}&limit=7")]
-            assert pages[0]["next"] <= 64, "the first page ends at the scan limit"
+            assert "related" in selection or pages[0]["next"] <= 64, "the first page ends at the scan limit"
             while pages[-1]["next"] < pages[-1]["head"]:
                 pages.append(await client.get(f"/v1/{selection}&limit=7&after={pages[-1]['next']}"))
             found = [(one["stream_id"], one["event_id"]) for page in pages for one in page["events"]]

@@ -27,6 +27,7 @@ READS = sorted(
         if issubclass(route.query, ReadQuery)
         and not {"subscriptions", "subscription-stats", "retention"} & {*route.path.split("/")}
         and route.path not in {"/series", "/related"}  # they need SQLite: see test_series_and_related.py
+        and not route.path.startswith(("/events/{event_id}/", "/correlations/"))  # these need SQLite too
     }
 )
 """The read routes, except for subscriptions and retention policies, which have no choice of consistency."""

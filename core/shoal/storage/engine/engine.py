@@ -9,6 +9,7 @@ crash safe:
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -37,6 +38,7 @@ from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
+from shoal.storage.tables.related_index import has_backlog, index_older
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, TOKENS, level_of_catalog
 from shoal.store.common.ports import ApplyEntry, Need, ReadSet, StoreChanges
 from shoal.types import MAX_VERSION
@@ -46,6 +48,10 @@ STORES_DIGEST = "stores_digest"
 """The `meta` key under which the catalogue stores the digest of its list of stores."""
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
+INDEXING_FREE_BYTES = 64 * 1024 * 1024
+"""Older events are indexed only while the disk has this much free space, so that the index never fills the disk."""
+
+_log = logging.getLogger("shoal.node")
 
 
 class Settings(msgspec.Struct, frozen=True):
@@ -92,7 +98,7 @@ class Engine:
     ) -> None:
         self.directory = directory
         self._files = files
-        self._closed = False
+        self._closed = self._indexing_paused = False
         self.settings = settings
         self.identity = identity
         self._store_directory = store_directory
@@ -118,6 +124,8 @@ class Engine:
                 if not self.path_of(name).exists():
                     self.notes.append(f"{self.path_of(name)} was missing; it is rebuilt from the journal")
                 self.stores[name] = self._open_store(name)
+            self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
+            """Whether the next commit should add older events to an index (shoal.storage.tables.related_index)."""
         except BaseException:
             self.close()
             raise
@@ -309,6 +317,7 @@ class Engine:
         for store in self.stores.values():
             store.db.migrate_durably(SCHEMAS[level].store)
         self.file_level = level
+        self.indexing = any(has_backlog(store.db.connection) for store in self.stores.values())
 
     def _apply_together(self, together: dict[str, StoreChanges]) -> None:
         for part in together.values():
@@ -361,6 +370,7 @@ class Engine:
     def commit(self) -> Report:
         """Commit every open transaction, and checkpoint the WALs that have grown large."""
         self._put_identity()
+        self._index_older()
         for store in self.stores.values():
             if store.reclaiming:
                 store.reclaim()
@@ -377,6 +387,24 @@ class Engine:
             if database.wal_bytes() >= self.settings.wal_limit_bytes:
                 database.shrink_wal()
         return self.report()
+
+    def _index_older(self) -> None:
+        """Take one step in one store whose index lacks older events, if its disk has space."""
+        lacking = [store.db for store in self.stores.values() if has_backlog(store.db.connection)]
+        chosen = next(
+            (db for db in lacking if self._files.free_bytes(db.path.parent) >= INDEXING_FREE_BYTES), None
+        )
+        self.indexing = chosen is not None
+        if chosen is not None:
+            chosen.begin()
+            index_older(chosen.connection)
+        elif lacking and not self._indexing_paused:
+            _log.warning(
+                "the index of causation and correlation ids is incomplete, so traces are slow. "
+                "It is continued when the disk has %d MiB free",
+                INDEXING_FREE_BYTES >> 20,
+            )
+        self._indexing_paused = bool(lacking) and chosen is None
 
     def _remove_dropped(self) -> None:
         """Remove the files of dropped stores once the drop is durable. Until then, a restart may need the files."""

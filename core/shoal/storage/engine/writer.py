@@ -144,6 +144,8 @@ class Writer:
         elif falls_behind(self._engine) or (any(map(_deletes, entries)) and frees_much(self._engine)):
             # Vacuum soon, because the space may be needed now.
             self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
+        elif self._engine.indexing and any(entry.configuration is not None for entry in entries):
+            self._continue_vacuum()  # a new feature level has added an index
 
     def _commit(self) -> None:
         if self._broken is not None:
@@ -289,8 +291,8 @@ IDLE_WAL_BYTES = 2 * 1024 * 1024
 
 
 def is_unfinished(engine: Engine) -> bool:
-    """Whether further commits are needed to remove deleted rows, release free pages or extend the time index."""
-    return any(
+    """Whether further commits are needed to remove deleted rows, release free pages or extend an index."""
+    return engine.indexing or any(
         store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.stores.values()
     )
 

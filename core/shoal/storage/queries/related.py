@@ -1,4 +1,4 @@
-"""Finds events by a metadata value. Metadata is not indexed, so each page scans a limited range of positions."""
+"""Finds events by a metadata value. Where no index covers it, each page scans a limited range of positions."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final
 
 import apsw
 
+from shoal.model.reads.related_ids import KEYS
 from shoal.model.rows import METADATA, METADATA_TYPE, POSITION, Row
 from shoal.storage.queries.filters import (
     COST,
@@ -22,8 +23,9 @@ from shoal.storage.queries.filters import (
     scalar,
     visible_arguments,
 )
+from shoal.storage.tables.related_index import index_key, unindexed_through
 from shoal.store.common.ports import Bounds, Relation, ScanView
-from shoal.types import decode_payload
+from shoal.types import MAX_VERSION, decode_payload
 
 SCAN_POSITIONS: Final = 50_000
 SCAN_BYTES: Final = 32 * 1024 * 1024
@@ -36,11 +38,29 @@ def related_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> tuple[list[Row], int]:
     """Return one page of the events with a given metadata value, and the last position that was scanned."""
-    bounds = _limited(connection, view, bounds)
-    stored = _likely_rows(connection, view, relation, bounds)
+    unindexed = unindexed_through(connection) if relation.key in KEYS else MAX_VERSION
+    if (bounds.high if bounds.direction == "backward" else bounds.low) > unindexed:
+        bounds = bounds._replace(low=max(bounds.low, unindexed + 1))
+        stored = _indexed_rows(connection, view, relation, bounds)
+    else:
+        bounds = _limited(connection, view, bounds)
+        stored = _likely_rows(connection, view, relation, bounds)
     in_tail = [row for row in view.tail if bounds.low <= row[POSITION] <= bounds.high]
     rows = chain(reversed(in_tail), stored) if bounds.direction == "backward" else chain(stored, in_tail)
     return page_of(islice((row for row in rows if _is_related(row, relation)), bounds.limit), bounds)
+
+
+def _indexed_rows(
+    connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
+) -> Iterable[Row]:
+    """Return the rows that the index lists for `relation`. Long ids can give false positives."""
+    rows: Iterable[Row] = connection.execute(
+        f"SELECT s.name, {fields(connection)} FROM related r CROSS JOIN event e ON e.position = r.position {JOINS} "  # noqa: S608 - constants
+        f"WHERE r.id = :id AND r.position BETWEEN :low AND :high AND {VISIBLE} ORDER BY r.position {in_order(bounds)}",
+        {"id": index_key(*relation), "low": bounds.low, "high": min(bounds.high, view.base)}
+        | visible_arguments(view),
+    )
+    return rows
 
 
 def _limited(connection: apsw.Connection, view: ScanView, bounds: Bounds) -> Bounds:

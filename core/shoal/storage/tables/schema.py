@@ -129,6 +129,11 @@ STORE_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE clock_block (block INTEGER PRIMARY KEY, lowest_us INTEGER, highest_us INTEGER);
     ALTER TABLE event ADD COLUMN occurred_us INTEGER
     """,
+    """
+    CREATE TABLE related (id BLOB, position INTEGER, PRIMARY KEY (id, position)) WITHOUT ROWID;
+    CREATE TABLE related_backlog (position INTEGER PRIMARY KEY);
+    INSERT INTO related_backlog SELECT position FROM event ORDER BY position DESC LIMIT 1
+    """,
 )
 """The migrations of a store's file.
 
@@ -142,6 +147,7 @@ STORE_MIGRATIONS: tuple[str, ...] = (
 - `stream_size` has the size of each block of 1,024 versions of a stream (shoal.storage.tables.sizes_db).
 - `clock_block` has the time range of each block of positions (shoal.storage.tables.time_index).
 - `event.occurred_us` is the time that the sender gave to the event.
+- `related` and `related_backlog` are the index of causation and correlation ids (shoal.storage.tables.related_index).
 """
 
 SUBSCRIPTIONS_SINCE = 2
@@ -153,7 +159,7 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     CREATE TABLE store (name TEXT PRIMARY KEY, created_index INTEGER NOT NULL) WITHOUT ROWID
     """,
     "",  # Feature level 2 changes no table. The empty migration locks out releases that lack that level.
-    "",  # Feature level 3 changes no table either. The empty migration makes older releases refuse the file.
+    "",  # Feature level 3 changes no table here either. The empty migration makes older releases refuse the file.
 )
 
 TOKENS: Final = "tokens"
@@ -171,7 +177,7 @@ class Schemas(NamedTuple):
     store: int
 
 
-SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 4)}
+SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 5)}
 """The migration counts for each feature level."""
 
 

@@ -1,4 +1,4 @@
-"""Verifies one store's file by recomputing its hash chains, digests, tag index, counts and positions.
+"""Verifies one store's file by recomputing its hash chains, digests, indexes, counts and positions.
 
 The file is read in slices, each in its own transaction, so that a long verification does not pin the WAL. Events that
 are appended meanwhile are left to the next verification.
@@ -19,6 +19,7 @@ from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import EPOCH_US, POSITION, TAGS
 from shoal.storage.tables.deletions_db import deletion_table, has_deletions
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
+from shoal.storage.tables.related_index import has_related, index_keys, missing_from_index, unindexed_through
 from shoal.storage.tables.schema import STORE_MIGRATIONS, SUBSCRIPTIONS_SINCE
 from shoal.storage.tables.subscriptions_db import PARKED_COLUMNS, SUBSCRIPTION_COLUMNS, state_of
 from shoal.storage.tables.time_index import BLOCK, COMPARED_BLOCKS, has_times
@@ -106,6 +107,7 @@ class StoreVerifier:
             self._events,
             self._times,
             self._tags,
+            self._related,
             self._subscriptions,
             self._parked,
         )
@@ -336,6 +338,32 @@ class StoreVerifier:
     def _wrong_tag(self, position: int) -> None:
         place = f"{self._where}, position {position}"
         self._found.add(place, "the tag index does not agree with the event")
+
+    def _related(self) -> None:
+        """Check that the index of causation and correlation ids has exactly the ids of the events that it covers."""
+        if not has_related(self._connection):
+            return
+        wrong = "the index of causation and correlation ids does not agree with the event"
+        after = unindexed_through(self._connection)
+        while after < self._head:
+            with self._snapshot() as execute:
+                events = execute(
+                    "SELECT position, metadata, metadata_type FROM event "
+                    "WHERE position > ? AND position <= ? AND metadata NOT NULL",
+                    (after, after + SLICE_ROWS),
+                )
+                for position in missing_from_index(self._connection, events):
+                    self._found.add(f"{self._where}, position {position}", wrong)
+                sql = "SELECT min(position) - 1 FROM event WHERE position > ?"
+                after = execute(sql, (after + SLICE_ROWS,)).get or self._head
+        sql = (
+            "SELECT r.id, r.position, e.metadata, e.metadata_type FROM related r "
+            "LEFT JOIN event e ON e.position = r.position WHERE (r.id, r.position) > (?, ?) ORDER BY 1, 2 LIMIT ?"
+        )
+        for rows in self._slices(sql, (b"", -1), 2):
+            for key, position, metadata, media_type in rows:
+                if key not in index_keys(metadata, media_type):
+                    self._found.add(f"{self._where}, position {position}", wrong)
 
     def _has_subscriptions(self) -> bool:
         """Whether the subscription tables exist. An earlier release's file lacks them until a node opens it."""

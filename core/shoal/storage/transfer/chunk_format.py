@@ -39,7 +39,7 @@ MAGIC = b"SRSC"
 _LEAD = struct.Struct("<4sI")
 _SUM = struct.Struct("<Q")
 HEAD_BYTES = _LEAD.size + _SUM.size
-_NOT_ROW_BY_ROW = ("event", "tagged")
+_NOT_ROW_BY_ROW = ("event", "tagged", "related", "related_backlog")
 IDENTITY_KEYS = ("cluster_id", "incarnation", "digest")
 """Keys of the meta tables whose values are specific to each node."""
 MEMBERS_KEYS = ("configuration", "configuration_index", TOKENS)
@@ -215,7 +215,7 @@ def decode_cursor(cursor: bytes | None) -> dict[tuple[str, int], StoreAt]:
 
 
 def other_tables(connection: apsw.Connection) -> list[str]:
-    """Return the names of the tables that are sent in `Rows` chunks: all except `event` and `tagged`."""
+    """Return the names of the tables that are sent in `Rows` chunks: all except `event` and its indexes."""
     names = connection.execute(
         "SELECT name FROM sqlite_schema WHERE type = 'table' AND name NOT LIKE 'sqlite%' ORDER BY name"
     )

@@ -14,6 +14,7 @@ from shoal.storage.engine.engine import CHECKPOINT_BYTES
 from shoal.storage.queries.queries import head
 from shoal.storage.tables.database import meta_digest, open_connection
 from shoal.storage.tables.deletions_db import has_deletions, keep_ids
+from shoal.storage.tables.related_index import begin_backlog, has_backlog, has_related, index_older
 from shoal.storage.tables.schema import migrate
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
 from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, other_tables, refused
@@ -197,7 +198,7 @@ class IncomingStore(Incoming):
             )
 
     def derive(self) -> None:
-        """Rebuild the derived data: remove deleted events, index the tags, and count events per type and tag."""
+        """Rebuild the derived data: remove deleted events, index tags and related ids, and count the events."""
         self._begin()
         execute = self.connection.execute
         execute(
@@ -209,6 +210,8 @@ class IncomingStore(Incoming):
         execute("DELETE FROM reclaim")
         execute("DELETE FROM tagged")
         self._index_tags()
+        if has_related(self.connection):
+            self._index_related()
         execute("UPDATE type SET events = (SELECT count(*) FROM event WHERE type = type.id)")
         execute("UPDATE tag SET events = (SELECT count(*) FROM tagged WHERE tag = tag.id)")
         self.commit()
@@ -239,6 +242,14 @@ class IncomingStore(Incoming):
     def verify(self, found: Verification) -> None:
         """Verify the chains, digests, tags and counts, and add any problems to `found`."""
         StoreVerifier(self.connection, self.path.name, found, lambda: None).verify(structure=False)
+
+    def _index_related(self) -> None:
+        self.connection.execute("DELETE FROM related")
+        begin_backlog(self.connection)
+        while has_backlog(self.connection):
+            index_older(self.connection)
+            self.commit()  # Committing limits the size of the WAL. After a crash, this step starts over.
+            self._begin()
 
     def _index_tags(self) -> None:
         execute = self.connection.execute

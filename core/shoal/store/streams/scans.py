@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from shoal.base.wildcard import compile_wildcard
+from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import Timeout
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import (
@@ -35,7 +35,7 @@ class LocalScans:
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
         async with self._limiter.take():
-            view = self._view(scope, selection, query.stream_id)
+            view = scan_view(context, scope, selection, query.stream_id)
             try:
                 return await context.reader.run(context.queries.series, view, query)
             except Timeout:
@@ -56,16 +56,21 @@ class LocalScans:
             bounds = Bounds(1, head, direction, count, context.limits.page_bytes)
             if after is not None:
                 bounds = bounds._replace(high=after - 1) if backward else bounds._replace(low=after + 1)
-            view = self._view(scope, EventFilter(system=scope.system))
+            view = scan_view(context, scope, EventFilter(system=scope.system))
             rows, reached = await context.reader.run(context.queries.related_rows, view, relation, bounds)
         return EventsPage([Event.of_row(row) for row in rows], head, reached)
 
-    def _view(self, scope: Scope, selection: EventFilter, stream_id: str | None = None) -> ScanView:
-        memory = self._context.memory
-        rows = memory.matching(selection, memory.base + 1, memory.state.position, MAX_VERSION, backward=False)
-        if stream_id is not None:
-            rows = [row for row in rows if row[STREAM_ID] == stream_id]
-        if scope.patterns:
-            patterns = [*map(compile_wildcard, scope.patterns)]
-            rows = [row for row in rows if any(matches(row[STREAM_ID]) for matches in patterns)]
-        return ScanView(scope, memory.base, dict(memory.hidden()), rows)
+
+def scan_view(
+    context: StoreContext, scope: Scope, selection: EventFilter, stream_id: str | None = None
+) -> ScanView:
+    """Return what a reader thread needs to see the current state: the selected rows in memory, and recent deletes."""
+    memory = context.memory
+    rows = memory.matching(selection, memory.base + 1, memory.state.position, MAX_VERSION, backward=False)
+    if stream_id is not None:
+        rows = [row for row in rows if row[STREAM_ID] == stream_id]
+    if scope.patterns:
+        names = {row[STREAM_ID] for row in rows}
+        allowed = {name for pattern in scope.patterns for name in filter_by_wildcard(names, pattern)}
+        rows = [row for row in rows if row[STREAM_ID] in allowed]
+    return ScanView(scope, memory.base, dict(memory.hidden()), rows)

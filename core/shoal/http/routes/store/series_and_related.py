@@ -80,7 +80,7 @@ class SeriesPoints(msgspec.Struct, frozen=True):
 class RelatedRead(ReadQuery, frozen=True, kw_only=True):
     """Returns the events whose metadata has the given `correlation_id` or `causation_id`. Give exactly one of the two.
 
-    Each page scans a limited number of positions, so a page may be empty even though more results follow.
+    Until the index is complete, a page scans a limited number of positions, and may be empty although more follow.
     """
 
     correlation_id: Text | None = None

@@ -1,0 +1,138 @@
+"""Causes, effects and correlations in a remote store."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from shoal.client import wire
+from shoal.client.selections import BOUNDLESS, whole
+from shoal.client.transport import HttpTransport, Request
+from shoal.errors import InvalidRequest, NotFound
+from shoal.model.encoding.names import check_stream_id, check_text
+from shoal.model.event_json import ReadEvent
+from shoal.store.api import Causation
+from shoal.store.common.causation_walk import MAX_EVENTS, NO_CAUSE, Chain, Edge, Graph, TracedEvent
+from shoal.store.common.pages import follow
+from shoal.types import Consistency, Event
+
+T = TypeVar("T")
+
+
+class _Traced(ReadEvent, kw_only=True):
+    ambiguous: bool
+
+    def event(self) -> TracedEvent:
+        return self._as(TracedEvent, ambiguous=self.ambiguous)
+
+
+class _Page(msgspec.Struct):
+    events: list[ReadEvent]
+    next: int | None
+
+
+class _Trace(msgspec.Struct):
+    """A chain, which has `events`, or a graph, which has `nodes`, `edges` and `root`."""
+
+    cycle: bool
+    truncated: bool
+    missing_cause: str | None
+    events: list[_Traced] = []
+    nodes: list[_Traced] = []
+    edges: list[Edge] = []
+    root: str = ""
+
+
+class RemoteCausation(Causation):
+    """`shoal.store.api.Causation` over HTTP."""
+
+    def __init__(self, transport: HttpTransport) -> None:
+        self._transport = transport
+
+    async def get_cause(
+        self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
+    ) -> TracedEvent | None:
+        try:
+            return (await self._get(_of_event(event_id, "cause", stream_id, consistency), _Traced)).event()
+        except NotFound as error:
+            if error.facts.get("reason") != NO_CAUSE:
+                raise
+            return None
+
+    async def get_effects(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        count: int | None = None,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        return await self._pages(_of_event(event_id, "effects", stream_id, consistency), count)
+
+    async def get_correlated(
+        self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
+    ) -> list[Event]:
+        path = f"/correlations/{_segment(correlation_id, 'correlation_id')}"
+        return await self._pages(Request("GET", path, consistency=consistency), count)
+
+    async def get_chain(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        limit: int = MAX_EVENTS,
+        consistency: Consistency | None = None,
+    ) -> Chain:
+        found = await self._get(_of_event(event_id, "chain", stream_id, consistency), _Trace, limit=limit)
+        events = [each.event() for each in found.events]
+        return Chain(events, found.cycle, found.truncated, found.missing_cause)
+
+    async def build_graph(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        limit: int = MAX_EVENTS,
+        consistency: Consistency | None = None,
+    ) -> Graph:
+        found = await self._get(_of_event(event_id, "graph", stream_id, consistency), _Trace, limit=limit)
+        nodes = [each.event() for each in found.nodes]
+        return Graph(nodes, found.edges, found.root, found.cycle, found.truncated, found.missing_cause)
+
+    async def _pages(self, request: Request, count: int | None) -> list[Event]:
+        async def read(after: int, limit: int) -> tuple[list[Event], int | None]:
+            page = await self._get(request, _Page, after=after, limit=limit)
+            return [each.event() for each in page.events], page.next
+
+        return await follow(read, 0, count)
+
+    async def _get(self, request: Request, shape: type[T], **numbers: int) -> T:
+        params = {**request.params, **{name: str(whole(value, name)) for name, value in numbers.items()}}
+        try:
+            reply = await self._transport.call(request._replace(params=params))
+        except NotFound as error:
+            if not error.detail.startswith("nothing is at"):  # the router's message in every release
+                raise
+            raise InvalidRequest(
+                "the node's release of shoal cannot trace events: update the node"
+            ) from error
+        return wire.decode(reply.body, shape)
+
+
+def _of_event(event_id: str, part: str, stream_id: str | None, consistency: Consistency | None) -> Request:
+    params = {}
+    if stream_id is not None:
+        check_stream_id(stream_id, BOUNDLESS, "stream")
+        params["stream"] = stream_id
+    return Request(
+        "GET", f"/events/{_segment(event_id, 'event_id')}/{part}", params=params, consistency=consistency
+    )
+
+
+def _segment(value: str, pointer: str) -> str:
+    check_text(value, BOUNDLESS.event_id_bytes, pointer)
+    if value in {".", ".."}:
+        raise InvalidRequest(f"{pointer} must not be '.' or '..', which a URL cannot hold", pointer=pointer)
+    return quote(value, safe="")

@@ -1,0 +1,202 @@
+"""Routes that follow the causation ids and correlation ids in the metadata of events."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import Ambiguous, NotFound
+from shoal.http.protocol import negotiation
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.pacing import LARGE_BYTES, Paced
+from shoal.http.protocol.params import Position, ReadQuery, Text
+from shoal.http.protocol.routing import Response, Route
+from shoal.model import event_json
+from shoal.model.machine.payload import check_stream_id
+from shoal.store.common.causation_diagrams import to_dot, to_mermaid
+from shoal.store.common.causation_walk import MAX_EVENTS, Edge, TracedEvent
+from shoal.types import MAX_VERSION
+
+if TYPE_CHECKING:
+    from shoal.store.streams.causation import LocalCausation, Page
+
+_GRAPH_MEDIA: Final = (*negotiation.PLAIN, negotiation.TEXT, "text/vnd.graphviz", "text/vnd.mermaid")
+_PROBLEMS: Final = (NotFound, Ambiguous)
+
+TraceLimit = Annotated[
+    int, Meta(ge=1, le=MAX_VERSION, description=f"The most events, which is capped at {MAX_EVENTS}.")
+]
+
+
+class CauseRead(ReadQuery, frozen=True, kw_only=True):
+    """Finds the event whose id is the `causation_id` of this event. `stream` is needed if several streams have this id.
+
+    The `reason` of a 404 is `no-cause` if the event names no cause, and `missing-cause` if no event has the named id.
+    """
+
+    stream: Text | None = None
+
+
+class CorrelationRead(ReadQuery, frozen=True, kw_only=True):
+    """Returns the events with this `correlation_id` in the order of their positions, after the position `after`."""
+
+    after: Position = 0
+    limit: TraceLimit = MAX_EVENTS
+
+
+class EffectsRead(CorrelationRead, frozen=True, kw_only=True):
+    """Returns the events that this event caused directly. `stream` is needed if several streams have this id."""
+
+    stream: Text | None = None
+
+
+class ChainRead(CauseRead, frozen=True, kw_only=True):
+    """Returns the events from the root cause to this event. `stream` is needed if several streams have this id."""
+
+    limit: TraceLimit = MAX_EVENTS
+
+
+class GraphRead(ChainRead, frozen=True, kw_only=True):
+    """Returns the event's root cause and everything that it caused. The formats `dot` and `mermaid` are text.
+
+    If no event has the id, it is read as a correlation id, and the graph has the events of that correlation.
+    """
+
+    format: Literal["json", "dot", "mermaid"] = "json"
+
+
+class EventInTrace(event_json.RecordedEvent, frozen=True):
+    """A stored event. `ambiguous` is true if it was chosen as a cause, and other streams have its id too."""
+
+    ambiguous: bool = False
+
+
+class RelatedEvents(msgspec.Struct, frozen=True):
+    """A page of events. If it is `truncated`, `next` is the value of `after` for the next page, and otherwise null."""
+
+    events: list[event_json.RecordedEvent]
+    next: int | None
+    truncated: bool
+
+
+class _Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    cycle: bool
+    truncated: bool
+    missing_cause: str | None
+
+
+class CausationChain(_Outcome, frozen=True):
+    """The events from the root cause to an event.
+
+    `cycle` means that the cause of the first event is already in the chain, and `truncated` that a limit was reached.
+    `missing_cause` is the first event's causation id if no readable event has that id.
+    """
+
+    events: list[EventInTrace]
+
+
+class CausationGraph(_Outcome, frozen=True):
+    """Events, the edges from causes to effects, and the id of the root. The other fields are those of a chain."""
+
+    nodes: list[EventInTrace]
+    edges: list[Edge]
+    root: str
+
+
+def _causation(call: Call, stream_id: str | None = None) -> LocalCausation:
+    """Return the store's causation as the token may see it. Raises Forbidden and InvalidRequest."""
+    if stream_id is not None:
+        check_stream_id(stream_id, call.context.limits, "stream")
+        call.access.check(stream_id)
+    return call.store.causation.within(call.access.patterns)
+
+
+def _traced(call: Call, event: TracedEvent) -> EventInTrace:
+    return event_json.event_as(EventInTrace, event, call.media, ambiguous=event.ambiguous)
+
+
+def _respond_with_page(call: Call, page: Page) -> web.StreamResponse:
+    found, after = page
+    events = [event_json.event(each, call.media) for each in found]
+    return call.respond_with_data(RelatedEvents(events, after, truncated=after is not None))
+
+
+async def cause(call: Call, query: CauseRead) -> web.StreamResponse:
+    """Respond with the cause of an event."""
+    found = await _causation(call, query.stream).cause(call.ids["event_id"], query.stream)
+    return call.respond_with_data(_traced(call, found))
+
+
+async def effects(call: Call, query: EffectsRead) -> web.StreamResponse:
+    """Respond with a page of the events that an event caused."""
+    read, limit = _causation(call, query.stream).effects_page, min(query.limit, MAX_EVENTS)
+    return _respond_with_page(call, await read(call.ids["event_id"], query.stream, query.after, limit))
+
+
+async def correlated(call: Call, query: CorrelationRead) -> web.StreamResponse:
+    """Respond with a page of the events of a correlation."""
+    read, limit = _causation(call).correlated_page, min(query.limit, MAX_EVENTS)
+    return _respond_with_page(call, await read(call.ids["id"], query.after, limit))
+
+
+async def chain(call: Call, query: ChainRead) -> web.StreamResponse:
+    """Respond with the events from the root cause to an event."""
+    found = await _causation(call, query.stream).get_chain(
+        call.ids["event_id"], query.stream, limit=query.limit, consistency="local"
+    )
+    fields = msgspec.structs.asdict(found) | {"events": [_traced(call, each) for each in found]}
+    return call.respond_with_data(CausationChain(**fields))
+
+
+async def graph(call: Call, query: GraphRead) -> web.StreamResponse:
+    """Respond with the graph of an event, as data or as the text of a diagram."""
+    if query.format == "json":
+        call.media = negotiation.response_type(call.request.headers.get("Accept"))
+    found = await _causation(call, query.stream).build_graph(
+        call.ids["event_id"], query.stream, limit=query.limit, consistency="local"
+    )
+    if query.format == "json":
+        fields = msgspec.structs.asdict(found) | {"nodes": [_traced(call, each) for each in found.nodes]}
+        return call.respond_with_data(CausationGraph(**fields))
+    text = await asyncio.to_thread(to_dot if query.format == "dot" else to_mermaid, found)
+    media = negotiation.TEXT if call.media in negotiation.PLAIN else call.media
+    headers = call.context.reply_headers(call.store) | {"Content-Type": f"{media}; charset=utf-8"}
+    body = text.encode()
+    return Paced(body, headers) if len(body) > LARGE_BYTES else web.Response(body=body, headers=headers)
+
+
+def _route(path: str, handler: Any, query: type[ReadQuery], summary: str, response: Response) -> Route[Any]:
+    problems = _PROBLEMS if "{event_id}" in path else ()
+    return Route("GET", path, handler, query, "read", summary, {200: response}, problems=problems)
+
+
+_PAGE: Final = Response("A page of events", RelatedEvents)
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    _route(
+        "/events/{event_id}/cause",
+        cause,
+        CauseRead,
+        "Find the event that caused an event",
+        Response("The cause", EventInTrace),
+    ),
+    _route("/events/{event_id}/effects", effects, EffectsRead, "Find the events that an event caused", _PAGE),
+    _route(
+        "/events/{event_id}/chain",
+        chain,
+        ChainRead,
+        "Read the chain from the root cause to an event",
+        Response("The chain", CausationChain),
+    ),
+    _route(
+        "/events/{event_id}/graph",
+        graph,
+        GraphRead,
+        "Read the graph of an event's causes and effects",
+        Response("The graph", CausationGraph, _GRAPH_MEDIA),
+    ),
+    _route("/correlations/{id}", correlated, CorrelationRead, "Find the events of a correlation", _PAGE),
+)

@@ -1,0 +1,71 @@
+"""The interface of `store.causation`, which `shoal.store.api` offers."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from shoal.store.common import causation_diagrams
+from shoal.store.common.causation_walk import MAX_EVENTS, Chain, Graph, TracedEvent
+from shoal.types import Consistency, Event
+
+
+class Causation(Protocol):
+    """Follows the metadata keys `causation_id` and `correlation_id`.
+
+    A call that takes an event id raises NotFound if no event has it. It raises Ambiguous if several streams have the id
+    and `stream_id` does not choose one.
+    """
+
+    async def get_cause(
+        self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
+    ) -> TracedEvent | None:
+        """Return the event's cause, or None if it has no causation id. Raises NotFound if the cause is missing.
+
+        If several streams have the cause's id, the latest earlier event is chosen and marked as `ambiguous`.
+        """
+
+    async def get_effects(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        count: int | None = None,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        """Return the events that this event caused directly, in the order of positions: all, or the first `count`."""
+
+    async def get_chain(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        limit: int = MAX_EVENTS,
+        consistency: Consistency | None = None,
+    ) -> Chain:
+        """Return the events from the root cause to this event. `limit` is the most events, capped at 10,000."""
+
+    async def get_correlated(
+        self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
+    ) -> list[Event]:
+        """Return the events with this correlation id, in the order of positions: all, or the first `count`."""
+
+    async def build_graph(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        limit: int = MAX_EVENTS,
+        consistency: Consistency | None = None,
+    ) -> Graph:
+        """Return the event's root cause and everything that it caused. `limit` is the most events, capped at 10,000.
+
+        If no event has the id, it is read as a correlation id, and the graph has the events of that correlation.
+        """
+
+    def to_dot(self, graph: Graph) -> str:
+        """Return the graph in the DOT language of Graphviz."""
+        return causation_diagrams.to_dot(graph)
+
+    def to_mermaid(self, graph: Graph) -> str:
+        """Return the graph as a Mermaid flowchart."""
+        return causation_diagrams.to_mermaid(graph)

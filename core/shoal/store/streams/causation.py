@@ -1,0 +1,158 @@
+"""Causes, effects and correlations in a local store."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from copy import copy
+from functools import partial
+from itertools import islice
+from typing import Final, Self, TypeVar
+
+from shoal.errors import NotFound
+from shoal.model.encoding.names import check_event_id, check_stream_id, check_text
+from shoal.model.reads.related_ids import CAUSATION, CORRELATION
+from shoal.model.rows import POSITION
+from shoal.store.api import Causation
+from shoal.store.common.causation_walk import (
+    MAX_EVENTS,
+    NO_CAUSE,
+    Chain,
+    Graph,
+    Lookups,
+    TracedEvent,
+    Walk,
+    cause_of,
+    effect_range,
+    find,
+)
+from shoal.store.common.checks import check_range, page_size
+from shoal.store.common.pages import follow, take
+from shoal.store.common.ports import Relation, Scope
+from shoal.store.common.scan_limiter import ReadLimiter
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.streams.scans import scan_view
+from shoal.types import MAX_VERSION, Consistency, Event, EventFilter
+
+T = TypeVar("T")
+Page = tuple[list[Event], int | None]
+"""Events, and the position after which the next page begins, or None on the last page."""
+
+CONCURRENT_TRACES: Final = 2
+WAITING_TRACES: Final = 1_024
+
+
+class LocalCausation(Causation):
+    """`shoal.store.api.Causation` in this process. Each chain, graph and page is read from one state of the store."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._scope = Scope(system=True)
+        self._limiter = ReadLimiter(
+            "traces", running=CONCURRENT_TRACES, waiting=WAITING_TRACES, timeout_ms=context.timeout_ms
+        )
+
+    def within(self, patterns: tuple[str, ...]) -> Self:
+        """Return a view that sees only the streams that match one of `patterns`, or all if there are none."""
+        scoped = copy(self)
+        scoped._scope = Scope(patterns, system=True)
+        return scoped
+
+    async def get_cause(
+        self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
+    ) -> TracedEvent | None:
+        await self._context.read_barrier(consistency)
+        try:
+            return await self.cause(event_id, stream_id)
+        except NotFound as error:
+            if error.facts.get("reason") != NO_CAUSE:
+                raise
+            return None
+
+    async def cause(self, event_id: str, stream_id: str | None) -> TracedEvent:
+        """Like `get_cause`, but without a read barrier. Raises NotFound instead of returning None."""
+        self._check(event_id, stream_id)
+        return await self._read(lambda lookups: cause_of(lookups, find(lookups, event_id, stream_id)))
+
+    async def get_effects(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        count: int | None = None,
+        consistency: Consistency | None = None,
+    ) -> list[Event]:
+        await self._context.read_barrier(consistency)
+        return await follow(partial(self.effects_page, event_id, stream_id), 0, count)
+
+    async def effects_page(self, event_id: str, stream_id: str | None, after: int, count: int) -> Page:
+        """Return the effects after position `after`, without a read barrier."""
+        self._check(event_id, stream_id)
+        count = page_size("count", count, self._context.limits)
+
+        def read(lookups: Lookups) -> Page:
+            low, high = effect_range(lookups, find(lookups, event_id, stream_id))
+            return self._page(lookups, Relation(CAUSATION, event_id), max(low, after + 1), high, count)
+
+        return await self._read(read)
+
+    async def get_correlated(
+        self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
+    ) -> list[Event]:
+        await self._context.read_barrier(consistency)
+        return await follow(partial(self.correlated_page, correlation_id), 0, count)
+
+    async def correlated_page(self, correlation_id: str, after: int, count: int) -> Page:
+        """Return the events of a correlation after position `after`, without a read barrier."""
+        check_text(correlation_id, self._context.limits.event_bytes, CORRELATION)
+        count = page_size("count", count, self._context.limits)
+        relation = Relation(CORRELATION, correlation_id)
+        return await self._read(lambda lookups: self._page(lookups, relation, after + 1, MAX_VERSION, count))
+
+    async def get_chain(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        limit: int = MAX_EVENTS,
+        consistency: Consistency | None = None,
+    ) -> Chain:
+        self._check(event_id, stream_id)
+        walk = self._walk(limit)
+        await self._context.read_barrier(consistency)
+        return await self._read(lambda lookups: walk(lookups).chain(find(lookups, event_id, stream_id)))
+
+    async def build_graph(
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        limit: int = MAX_EVENTS,
+        consistency: Consistency | None = None,
+    ) -> Graph:
+        self._check(event_id, stream_id)
+        walk = self._walk(limit)
+        await self._context.read_barrier(consistency)
+        return await self._read(lambda lookups: walk(lookups).graph(event_id, stream_id))
+
+    def _check(self, event_id: str, stream_id: str | None) -> None:
+        check_event_id(event_id, self._context.limits)
+        if stream_id is not None:
+            check_stream_id(stream_id, self._context.limits, "stream")
+
+    def _walk(self, limit: int) -> Callable[[Lookups], Walk]:
+        check_range("limit", limit, 1, MAX_VERSION)
+        return partial(Walk, limit=limit, max_bytes=self._context.limits.page_bytes)
+
+    def _page(self, lookups: Lookups, relation: Relation, low: int, high: int, count: int) -> Page:
+        found = lookups.related(relation.key, relation.value, low, high)
+        rows, _ = take(islice(found, count), self._context.limits.page_bytes)
+        return [Event.of_row(row) for row in rows], None if next(found, None) is None else rows[-1][POSITION]
+
+    async def _read(self, read: Callable[[Lookups], T]) -> T:
+        """Run `read` on a reader thread. Raises Timeout and TooBusy."""
+        context = self._context
+        async with self._limiter.take():
+            view = scan_view(context, self._scope, EventFilter(system=True))
+            return await context.reader.run(
+                lambda connection: read(context.queries.causation_lookups(connection, view))
+            )
