@@ -54,7 +54,7 @@ class LocalCausation(Causation):
     def within(self, patterns: tuple[str, ...]) -> Self:
         """Return a view that sees only the streams that match one of `patterns`, or all if there are none."""
         scoped = copy(self)
-        scoped._scope = Scope(patterns, system=True)
+        scoped._scope = Scope(patterns, system=True)  # noqa: SLF001 - a copy of this object
         return scoped
 
     async def get_cause(
