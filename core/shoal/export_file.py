@@ -178,7 +178,8 @@ class Reader:
             if isinstance(item, event_json.ReadEvent):
                 yield item.event()
             elif isinstance(item, _Beginning):
-                yield Beginning(item.stream_id, item.version, item.snapshot and item.snapshot.snapshot())
+                snapshot = None if item.snapshot is None else item.snapshot.snapshot()
+                yield Beginning(item.stream_id, item.version, snapshot)
             elif isinstance(item, Header):
                 raise self._damaged("is a second header: pass each file separately")
             elif next(self._lines, None) is None:

@@ -1,4 +1,4 @@
-"""`shoal export`, `shoal import`, `shoal verify FILE` and `GET /v1/export` move events without losing or repeating any."""
+"""`shoal export`, `shoal import`, `shoal verify FILE` and `GET /v1/export` lose and repeat no event."""
 
 from __future__ import annotations
 

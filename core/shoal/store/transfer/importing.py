@@ -78,7 +78,7 @@ class Import:
     async def run(self, reader: Reader, progress: Callable[[], object] = lambda: None) -> None:
         """Import one file, and call `progress` after each batch. Raises DamagedFile and the errors of an append."""
         batches = _batches(reader)
-        while lines := await asyncio.to_thread(next, batches, []):
+        while lines := await asyncio.to_thread(lambda: next(batches, None)):
             self._lines = {(item.stream_id, item.version): number for number, item in lines}
             for _, item in lines:
                 if isinstance(item, Beginning):

@@ -68,7 +68,8 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
         until=with_plus(query.until),
     )
     source = Export(call.store, confined(call, selection), "local")
-    suffix = query.format or next(suffix for suffix, media in _MEDIA.items() if media == call.media)
+    accepted = next(suffix for suffix, media in _MEDIA.items() if media == call.media)
+    suffix = query.format or accepted
     name = f"{call.store.name}.{suffix}"
     writer = Writer(await source.start(), compression_of(name))
     first = await asyncio.to_thread(
