@@ -111,11 +111,7 @@ def test_each_lz4_reads_the_other_and_never_returns_changed_data(data: bytes, at
         assert both(archive.decompress_lz4, frame) == data
         changed = bytearray(frame)
         changed[at % len(frame)] ^= 1 << bit
-        for read in (archive.decompress_lz4, lambda frame: purely(archive.decompress_lz4, frame)):
-            try:
-                assert read(bytes(changed)) == data
-            except archive.DecompressionError:
-                continue
+        assert both(archive.decompress_lz4, bytes(changed)) in (data, archive.DecompressionError)
 
 
 @needs_extension

@@ -134,14 +134,13 @@ def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
             length, at = _read_length(block, at + 2) if token & 15 == 15 else (token & 15, at + 2)
             length += 4
             start = len(out) - offset
-            if offset == 0 or start < 0 or len(out) + length > limit:
+            if start < 0 or len(out) + length > limit:
                 raise Damaged("a match lies outside its block")
-            # A match that is longer than its offset repeats its own output.
-            out += (
-                out[start : start + length]
-                if length <= offset
-                else (out[start:] * (length // offset + 1))[:length]
-            )
+            if length <= offset:
+                out += out[start : start + length]
+            else:  # The match repeats its own output. Like the lz4 library, read zeros for an offset of 0.
+                run = out[start:] or b"\0"
+                out += (run * (length // len(run) + 1))[:length]
     except IndexError:
         raise Damaged("a block ends within a sequence") from None
 
