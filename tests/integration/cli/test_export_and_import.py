@@ -15,6 +15,7 @@ from uuid import uuid4
 
 import pytest
 import pytest_asyncio
+from aiohttp import ClientPayloadError
 from click.testing import CliRunner
 from msgspec import Raw
 
@@ -319,3 +320,15 @@ async def test_the_route_streams_the_same_file(
     assert list(Reader(BytesIO(packed))) == list(Reader(BytesIO(file.read_bytes())))
     monkeypatch.setattr(route, "EXPORTS_AT_ONCE", 0)
     assert (await shared_node.call("GET", path)).code == "too-busy"
+
+
+async def test_a_failure_midway_breaks_off_the_response(
+    old: Board, shared_node: HttpNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(_: exporting.Export) -> None:
+        raise Unavailable("removed")
+
+    monkeypatch.setattr(exporting.Export, "_forget_streams", fail)
+    await old.count_to("s", 1)
+    with pytest.raises(ClientPayloadError):
+        await shared_node.call("GET", f"/v1/stores/{old.store.name}/export")

@@ -44,7 +44,7 @@ Examples:
     type=NAME,
     multiple=True,
     metavar="TYPE",
-    help="Only events of this type; may be repeated.",
+    help="Only events of this type; repeat it to allow several.",
 )
 @since_option
 @until_option
