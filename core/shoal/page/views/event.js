@@ -1,6 +1,7 @@
 // One event in full, and the events that its metadata relates it to.
 
 import { inStore, read } from "../api.js";
+import { causationCard } from "../causation-graph.js";
 import { eventList, streamLink } from "../event-list.js";
 import { happenedMs } from "../fields.js";
 import { number } from "../format.js";
@@ -27,7 +28,7 @@ export async function eventView({ stream, version, id }) {
     ),
     cards(
       stack(card("Details", details(event)), card("Metadata", payload(event, "metadata"))),
-      card("Data", payload(event, "data")),
+      stack(card("Data", payload(event, "data")), await causationCard(event)),
     ),
   ];
 }

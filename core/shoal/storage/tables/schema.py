@@ -177,7 +177,7 @@ class Schemas(NamedTuple):
     store: int
 
 
-SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 4)}
+SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: Schemas(3, 5)}
 """The migration counts for each feature level."""
 
 
