@@ -33,7 +33,12 @@ async def test_causes_and_effects_are_followed_across_streams(store: Store) -> N
     assert ids(await causation.get_correlated("order/7")) == ["b", "c"]
     assert await causation.get_correlated("order") == []
     chain = await causation.get_chain("d")
-    assert (ids(chain), chain.cycle, chain.truncated, chain.missing_cause) == (["a/1 ?", "b", "d"], False, False, None)
+    assert (ids(chain), chain.cycle, chain.truncated, chain.missing_cause) == (
+        ["a/1 ?", "b", "d"],
+        False,
+        False,
+        None,
+    )
     graph = await causation.build_graph("b")
     assert (ids(graph.nodes), graph.root) == (["a/1 ?", "b", "c", "d"], "a/1 ?")
     assert [(edge.cause, edge.effect) for edge in graph.edges] == [("a/1 ?", "b"), ("a/1 ?", "c"), ("b", "d")]
@@ -54,7 +59,10 @@ async def test_an_id_of_several_streams_resolves_to_the_latest_earlier_event(sto
     assert [(each.stream_id, each.ambiguous) for each in causes] == [("a", True), ("a", True), ("b", True)]
     effects = [ids(await causation.get_effects("1", stream)) for stream in "abc"]
     assert effects == [["early", "of-a"], ["of-b", "1"], []]
-    assert [(each.stream_id, each.ambiguous) for each in await causation.get_chain("1", "c")] == [("b", True), ("c", False)]
+    assert [(each.stream_id, each.ambiguous) for each in await causation.get_chain("1", "c")] == [
+        ("b", True),
+        ("c", False),
+    ]
     graph = await causation.build_graph("1", "b")
     assert [each.ambiguous for each in graph.nodes] == [True, False, False]
     assert '"4" -> "6";' in causation.to_dot(graph)
@@ -92,7 +100,10 @@ async def test_a_deleted_cause_is_missing_and_only_a_string_is_an_id(store: Stor
 
 
 async def test_limits_are_reported_and_lists_are_read_in_pages(store: Store) -> None:
-    events = [NewEvent("t", {}, {"causation_id": str(n - 1), "correlation_id": "c"}, event_id=str(n)) for n in range(25)]
+    events = [
+        NewEvent("t", {}, {"causation_id": str(n - 1), "correlation_id": "c"}, event_id=str(n))
+        for n in range(25)
+    ]
     await store.streams.append("s", ANY_VERSION, events)
     causation = store.causation
     assert ids(await causation.get_correlated("c")) == ids(events)

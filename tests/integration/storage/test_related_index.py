@@ -27,9 +27,13 @@ async def fill(node: Node) -> None:
     """A chain through three streams, with metadata in JSON, in JSON with escapes, and in CBOR."""
     for n in range(COUNT):
         plain = {"causation_id": f"e{n - 1}", "correlation_id": f"{LONG} {n % 2}"}
-        escaped = Raw(b'{"causa\\u0074ion_id":"e%d","correla\\u0074ion_id":"%s %d"}' % (n - 1, LONG.encode(), n % 2))
+        escaped = Raw(
+            b'{"causa\\u0074ion_id":"e%d","correla\\u0074ion_id":"%s %d"}' % (n - 1, LONG.encode(), n % 2)
+        )
         metadata = (plain, escaped, plain | {"binary": b"\xff"})[n % 3]
-        await node.store("main").streams.append(f"s{n % 3}", ANY_VERSION, [NewEvent("t", n, metadata, event_id=f"e{n}")])
+        await node.store("main").streams.append(
+            f"s{n % 3}", ANY_VERSION, [NewEvent("t", n, metadata, event_id=f"e{n}")]
+        )
     await commit(node)
 
 
@@ -39,7 +43,9 @@ async def check(node: Node, numbers: range | list[int] = range(COUNT)) -> None:
     for direction, order, end in (("forward", 1, store.head), ("backward", -1, 1)):
         found, after = [], None
         while after != end:
-            page = await store.scans.related(Relation("correlation_id", f"{LONG} 0"), Scope(), after, 4, direction)
+            page = await store.scans.related(
+                Relation("correlation_id", f"{LONG} 0"), Scope(), after, 4, direction
+            )
             found, after = found + page.events, page.next
         assert [each.data for each in found] == even[::order]
     if len(numbers) == COUNT:
@@ -63,7 +69,9 @@ def drop_index(data_dir: Path) -> None:
     connection.close()
 
 
-async def test_only_events_with_these_ids_are_indexed_and_no_lookup_scans(tmp_path: Path, monkeypatch) -> None:
+async def test_only_events_with_these_ids_are_indexed_and_no_lookup_scans(
+    tmp_path: Path, monkeypatch
+) -> None:
     monkeypatch.setattr(related, "SCAN_POSITIONS", 1)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
@@ -130,7 +138,9 @@ async def test_indexing_waits_for_free_space(tmp_path: Path, caplog: pytest.LogC
         assert await entries(node) == 2 * COUNT
 
 
-@pytest.mark.parametrize("damage", ["DELETE FROM related WHERE position = 5", "INSERT INTO related VALUES (x'00', 5)"])
+@pytest.mark.parametrize(
+    "damage", ["DELETE FROM related WHERE position = 5", "INSERT INTO related VALUES (x'00', 5)"]
+)
 async def test_verification_finds_a_wrong_index(tmp_path: Path, damage: str) -> None:
     async with opened(small(tmp_path)) as node:
         await fill(node)

@@ -24,6 +24,7 @@ from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
 from shoal.model.rows import POSITION, Row
 from shoal.model.time.timestamps import Span, span_of
+from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.filters import (
     EVERYTHING,
     JOINS,

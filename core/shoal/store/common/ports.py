@@ -16,6 +16,7 @@ from shoal.model.machine.stored_ids import StoredId
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import Row
 from shoal.model.time.timestamps import Span
+from shoal.store.common.causation_walk import Lookups
 from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
 
 T = TypeVar("T")
@@ -291,6 +292,9 @@ class Queries(Protocol):
         self, connection: Any, view: ScanView, relation: Relation, bounds: Bounds
     ) -> tuple[list[Row], int]:
         """Return what `event_rows` returns, but select the events whose metadata matches `relation`."""
+
+    def causation_lookups(self, connection: Any, view: ScanView) -> Lookups:
+        """Return the lookups by event id and by related id. They are valid until the query ends."""
 
     def matching_positions(
         self, connection: Any, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
