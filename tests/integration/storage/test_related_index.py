@@ -109,8 +109,8 @@ async def test_older_events_are_indexed_in_steps_that_survive_a_crash(tmp_path: 
         await fill(node)
     await asyncio.to_thread(drop_index, tmp_path / "old")
     async with opened(small(tmp_path / "old")) as node:
-        before = await on_writer(node, unindexed_through)
         await check(node)
+        before = await on_writer(node, unindexed_through)
         await commit(node)
         assert await on_writer(node, unindexed_through) == before - 7 > 0
         await check(node)

@@ -1,0 +1,53 @@
+"""What an earlier release stored can be traced at once, and gets its index when the feature level is confirmed."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import aiohttp
+
+import shoal
+from shoal import ANY_VERSION, NewEvent
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.server.shoald import Shoald
+from shoal.storage.tables.related_index import has_related, unindexed_through
+from tests.support.fixtures.http_node import HttpNode, configured
+from tests.support.fixtures.nodes import commit as commit_rows
+from tests.support.released import data as kept
+
+
+async def test_the_index_is_built_only_after_the_level_is_confirmed(commit: str, tmp_path: Path) -> None:
+    data_dir = await asyncio.to_thread(kept.unpack, commit, kept.BOARD, tmp_path / "board")
+    async with (
+        Shoald(configured(data_dir)) as shoald,
+        aiohttp.ClientSession() as session,
+        shoal.connect(*shoald.urls) as store,
+    ):
+        on_writer = shoald._node.store("main")._context.read_applied
+        events = [NewEvent("t", n, {"causation_id": f"new-{n - 1}"}, event_id=f"new-{n}") for n in range(3)]
+        await store.streams.append("traced", ANY_VERSION, events)
+        await commit_rows(shoald._node)
+
+        async def traces():
+            return await store.causation.build_graph("new-1"), await store.causation.get_correlated("c-1")
+
+        graph, correlated = before = await traces()
+        assert [each.data for each in graph.nodes] == [0, 1, 2]
+        assert (
+            correlated
+            == [
+                e
+                for e in await store.streams.read_all(count=None)
+                if e.metadata.get("correlation_id") == "c-1"
+            ]
+            != []
+        )
+        assert not await on_writer(has_related)
+        node = HttpNode(shoald.urls[0], session)
+        assert (await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
+        async with asyncio.timeout(60):
+            while await on_writer(unindexed_through):
+                assert await traces() == before
+        assert await traces() == before
+        assert (await shoald._node.verify()).problems == []
