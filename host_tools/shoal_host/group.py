@@ -52,6 +52,7 @@ COMMANDS: Final = {
     "subscription": "subscriptions.subscription:subscription",
     "tail": "events.tail:tail",
     "tokens": "security.tokens:tokens",
+    "trace": "events.trace:trace",
     "up": "dev.up:up",
     "verify": "data.verify:verify",
 }
@@ -71,6 +72,7 @@ SECTIONS: Final = {
         "read": "Show the events of a stream.",
         "query": "Find events of all streams by type, tag or time.",
         "tail": "Show the latest events, and new ones until Ctrl-C.",
+        "trace": "Show what caused an event, and what it caused.",
         "aggregate": "Fold the events of a stream into one state.",
         "streams": "List the streams.",
         "snapshot": "Save, show and delete snapshots of a stream.",

@@ -27,6 +27,7 @@ from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, diagn
 from shoal.http.routes.devices import board_agent, microcontrollers, mip
 from shoal.http.routes.store import (
     append,
+    causation,
     events,
     export,
     retention,
@@ -49,6 +50,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         streams.ROUTES,
         append.ROUTES,
         events.ROUTES,
+        causation.ROUTES,
         export.ROUTES,
         series_and_related.ROUTES,
         snapshots.ROUTES,
