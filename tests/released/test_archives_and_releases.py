@@ -9,7 +9,7 @@ import pytest
 import shoal
 from shoal.errors import InvalidRequest
 from shoal.types import ANY_VERSION
-from tests.support.fixtures.archives import first_version, with_archives
+from tests.support.archives import first_version, with_archives
 from tests.support.fixtures.nodes import events, opened
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of

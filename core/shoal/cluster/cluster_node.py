@@ -124,7 +124,6 @@ class ClusterNode:
             now_ms=node.dependencies.clock.monotonic_ms,
         )
         node.feature_level.others = self.members.feature_levels
-        node.archives.others = self.members.archives
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
         self.watch = ClusterMonitor(
             node.driver,
@@ -212,6 +211,7 @@ class ClusterNode:
         driver.behind = self._copies.fetch
         node.sequencer.followers.refuse = driver.peers.send
         node.leadership.on_change += [self._on_change, self._on_moved]
+        node.archives.others = self.members.archives
         node.leadership.why_leaderless = self._why_leaderless
         if not self.members.configuration.members:
             own = Candidate(

@@ -116,7 +116,7 @@ class NodeArchives:
             raise self._unavailable(name, why)
         if archive.failure is not None and archive.failure.stream == stream:
             archive.failure = None
-        if archive.failure is None and self._logged.pop(name, None):
+        if archive.failure is None and self._logged.pop(name, ""):
             _log.info("the archive %r can be written again", name)
 
     def _unavailable(self, name: str, why: str) -> ArchiveUnavailable:

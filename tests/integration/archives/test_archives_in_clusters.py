@@ -10,7 +10,7 @@ import shoal
 from shoal.errors import InvalidRequest
 from shoal.storage.transfer.archive_files import MARKER
 from shoal.types import ANY_VERSION
-from tests.support.fixtures.archives import archived, disk
+from tests.support.archives import archived, disk
 from tests.support.fixtures.cluster import in_process_cluster, until
 from tests.support.fixtures.nodes import events
 

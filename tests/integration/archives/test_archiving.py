@@ -23,7 +23,7 @@ from shoal.testing.clock import FakeClock
 from shoal.testing.power_cut import PowerCutDisk
 from shoal.testing.power_cut_images import images
 from shoal.types import ANY_VERSION, NewEvent
-from tests.support.fixtures.archives import archived, disk, first_version, with_archives
+from tests.support.archives import archived, disk, first_version, with_archives
 from tests.support.fixtures.nodes import events, inline, opened
 
 MOVE: dict[str, Any] = {"keep_versions": 1, "require_snapshot": False, "archive": "usb"}

@@ -15,7 +15,7 @@ from shoal.storage.disk.files import RealFiles
 from shoal.storage.transfer.archive_files import ArchiveDirectory
 from shoal.store.common.archives import Archived
 from shoal.types import ANY_VERSION, Event
-from tests.support.fixtures.archives import disk, with_archives
+from tests.support.archives import disk, with_archives
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.nodes import events, opened
 

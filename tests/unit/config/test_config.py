@@ -50,6 +50,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "tls_dir": ('"/tls"', "/tls", Path("/tls")),
     "join_token_file": ('"/token"', "/token", Path("/token")),
     "agent_socket": ('"/agent"', "/agent", Path("/agent")),
+    "archives": ('["usb=/mnt/usb"]', "usb=/mnt/usb", {"usb": Path("/mnt/usb")}),
     "storage.segment_bytes": ("65536", "65536", 65536),
     "storage.reserve_bytes": ("0", "0", 0),
     "storage.commit_rows": ("10", "10", 10),
