@@ -286,6 +286,8 @@ async def test_doctor_names_the_step_that_fails(tmp_path: Path) -> None:
         assert document["ok"]
         steps = {row["step"]: row["result"] for row in document["steps"]}
         assert {f"address {url}", "token", "disk", "time", "ready", "quorum"} <= set(steps)
+        seen = {row["step"]: row["what"] for row in document["steps"]}
+        assert seen["acceleration"].startswith("native: crypto, archive, hash")
         one.trouble = Unavailable("this board is catching up")
         result = await shoal("doctor", "--url", url, code=1)
         assert "ready\tFAILS\tthis board is catching up" in result.stdout
