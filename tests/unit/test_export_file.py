@@ -81,3 +81,11 @@ def test_expansion_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(DamagedFile, match="line 2 is longer than the limit of 1,000,000 bytes"):
         list(Reader(file))
     assert file.tell() < len(bomb)
+
+
+def test_json_with_line_breaks_stays_on_one_line() -> None:
+    writer, text = Writer(Header(), None), "x" * 600_000
+    event = Event("s", 0, 1, "a", "t", 9, b'{\r\n  "text": "%b"\n}' % text.encode())
+    (found,) = read(writer.encode([event]) + writer.end())
+    assert isinstance(found, Event)
+    assert found.data == {"text": text}
