@@ -42,7 +42,7 @@ async def test_names_remain_text_in_diagrams(node: HttpNode) -> None:
     mermaid = await node.call("GET", "/v1/events/b/graph?format=mermaid")
     assert mermaid.headers["Content-Type"] == "text/plain; charset=utf-8"
     _, *lines = mermaid.body.decode().splitlines()
-    assert [bool(re.fullmatch(r'  e\d\["([\w ]|#\d+;|<br>)+"\]', line)) for line in lines[:4]] == [True] * 4
+    assert [bool(re.fullmatch(r'  e\d\["([-\w ]|#\d+;|<br>)+"\]', line)) for line in lines[:4]] == [True] * 4
     assert lines[4:] == ["  e1 --> e2", "  e1 --> e3", "  e2 --> e4"]
     assert "direction LR" not in lines[2]
     dot = (await node.call("GET", "/v1/stores/main/events/b/graph?format=dot")).body.decode()

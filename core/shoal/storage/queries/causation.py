@@ -15,7 +15,7 @@ import apsw
 from shoal.base.ids import pack
 from shoal.model.reads.related_ids import related_ids
 from shoal.model.rows import EVENT_ID, METADATA, METADATA_TYPE, POSITION, STREAM_ID, Row
-from shoal.storage.queries.filters import JOINS, VISIBLE, fields, visible_arguments
+from shoal.storage.queries.filters import JOINS, READABLE, VISIBLE, fields, visible_arguments
 from shoal.storage.tables.related_index import index_key, unindexed_through
 from shoal.store.common.ports import ScanView
 
@@ -30,32 +30,37 @@ class StoreLookups:
         self._base = view.base
         self._visible = visible_arguments(view) | {"base": view.base}
         self._unindexed = min(unindexed_through(connection), view.base)
-        self._row = (
-            f"SELECT s.name, {fields(connection)} FROM event e {JOINS} WHERE e.position = :at AND {VISIBLE}"  # noqa: S608 - constants
+        # A chain runs a statement for each event, so the usual case avoids the subqueries of VISIBLE.
+        restricted = view.hidden or view.scope.patterns or not view.scope.system
+        self._source = (
+            f"FROM event e {JOINS} WHERE {VISIBLE if restricted else READABLE} AND e.position <= :base"
         )
+        self._select = f"SELECT s.name, {fields(connection)} {self._source}"
         self._tail = {row[POSITION]: row for row in view.tail}
         self._tail_by_id: dict[bytes | str, list[Row]] = defaultdict(list)
         for row in view.tail:
             self._tail_by_id[row[EVENT_ID]].append(row)
+        self._last_found: dict[int, Row] = {}
 
     def positions_of(self, event_id: str, stream_id: str | None = None) -> list[int]:
         """Return the ascending positions of the events with this id, in all streams or in one."""
         packed = pack(event_id)
-        stored = self._execute(
-            "SELECT json_group_array(e.position) FROM event e JOIN stream s ON s.id = e.stream "  # noqa: S608 - constants
-            f"WHERE e.event_id = :id AND e.position <= :base AND {VISIBLE}"
-            + ("" if stream_id is None else " AND s.name = :stream"),
-            self._visible | {"id": packed, "stream": stream_id},
-        ).get
-        rows = self._tail_by_id.get(packed, ())
-        return sorted(json.loads(stored)) + [
-            row[POSITION] for row in rows if stream_id in (None, row[STREAM_ID])
-        ]
+        condition = (
+            "AND e.event_id = :id" if stream_id is None else "AND e.event_id = :id AND s.name = :stream"
+        )
+        arguments = self._visible | {"id": packed, "stream": stream_id}
+        rows: list[Any] = self._execute(f"{self._select} {condition} LIMIT 2", arguments).fetchall()
+        self._last_found = {row[POSITION]: row for row in rows}  # saves `row_at` a statement
+        stored = [*self._last_found]
+        if len(stored) > 1:
+            sql = f"SELECT json_group_array(e.position) {self._source} {condition}"
+            stored = sorted(json.loads(self._execute(sql, arguments).get))
+        in_tail = self._tail_by_id.get(packed, ())
+        return stored + [row[POSITION] for row in in_tail if stream_id in (None, row[STREAM_ID])]
 
     def row_at(self, position: int) -> Row:
         """Return the event at a position that `positions_of` returned."""
-        (row,) = self._rows_at([position])
-        return row
+        return self._last_found.get(position) or next(self._rows_at([position]))
 
     def related(self, key: str, value: str, low: int, high: int) -> Iterator[Row]:
         """Yield the events from position `low` to `high` whose metadata has `value` under `key`, in order."""
@@ -68,7 +73,9 @@ class StoreLookups:
             if position in self._tail:
                 yield self._tail[position]
             else:
-                rows: list[Any] = self._execute(self._row, self._visible | {"at": position}).fetchall()
+                rows: list[Any] = self._execute(
+                    f"{self._select} AND e.position = :at", self._visible | {"at": position}
+                ).fetchall()
                 yield from rows
 
     def _candidates(self, key: str, value: str, low: int, high: int) -> Iterator[int]:
