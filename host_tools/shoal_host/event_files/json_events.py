@@ -25,7 +25,7 @@ _BLANK: Final = re.compile(rb"\s*")
 _TABLE: Final = re.compile(rb"[^\[{]*[,;\t][^\[{]*")
 """Matches a line that looks like a CSV or TSV header rather than a JSON object or array."""
 _ONE_ARRAY: Final = "--format jsonl reads each line as one value, even if the line is an array"
-_PRINTED_PAGE: Final = re.compile(rb'\s*\{\s*(?:"stream_id":\s*"(?:[^"\\]|\\.)*",[^{\[]*)?"events":\s*\[')
+_PRINTED_PAGE: Final = re.compile(rb'\s*\{(?:[^{\["]|"(?:[^"\\]|\\.)*+")*?"events"\s*:\s*\[')
 """Matches the beginning of what `shoal read --json` and `shoal query --json` print, up to the first event."""
 
 
@@ -42,11 +42,11 @@ class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
     metadata_base64: bytes | None = None
     metadata_content_type: str = JSON
     clock_time: str | None = None
-    epoch_us: int | None = None
+    epoch_us: Any = None
     timestamp: str | None = None
     stream_id: str | None = None
-    version: int | None = None
-    position: int | None = None
+    version: Any = None
+    position: Any = None
     check: str | None = None
 
 

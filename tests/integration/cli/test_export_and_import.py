@@ -115,9 +115,10 @@ async def test_everything_survives_and_nothing_is_stored_twice(
     assert await new.content() == await old.content()
 
 
-async def test_append_accepts_what_read_prints(old: Board, new: Board, tmp_path: Path) -> None:
+@pytest.mark.parametrize("start", ["{", '{"more": "[{", ', "{\n"])
+async def test_append_accepts_what_read_prints(old: Board, new: Board, tmp_path: Path, start: str) -> None:
     await old.add("s", *ODD)
-    (tmp_path / "page.json").write_text(await old.shoal("read", "s", "--json"))
+    (tmp_path / "page.json").write_text(start + (await old.shoal("read", "s", "--json"))[1:])
     await new.shoal("append", "s", "-", "--file", tmp_path / "page.json")
     assert await new.content() == await old.content()
 
