@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from shoal.accel import archive, crypto, ed25519, graph, xxh
 from shoal.accel.filter import count_matches, filter_by_wildcard, match_indices
 from shoal.accel.hash import xxhash64
-from tests.support.fixtures.accel import both, needs_extension, purely
+from tests.support.accel import both, needs_extension, purely
 
 FEW = settings(max_examples=max(15, settings().max_examples // 7))
 NEUTRAL = (0, 1, 1, 0)

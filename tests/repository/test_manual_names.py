@@ -13,6 +13,7 @@ import click
 import pytest
 
 from shoal.__main__ import parser
+from shoal.accel.native import PURE_VARIABLE
 from shoal.config import CONFIGURATION
 from shoal.http.openapi import document
 from shoal.http.service import ROUTES
@@ -105,7 +106,7 @@ def unknown_keys(code: str) -> Iterator[str]:
 
 
 def unknown_variables(code: str) -> Iterator[str]:
-    known = {str(param.envvar) for command in COMMANDS.values() for param in command.params}
+    known = {str(param.envvar) for command in COMMANDS.values() for param in command.params} | {PURE_VARIABLE}
     yield from set(re.findall(r"\bSHOAL_\w+", code)) - known - {key.variable for key in CONFIGURATION}
 
 

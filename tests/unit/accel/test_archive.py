@@ -12,7 +12,7 @@ import pytest
 
 from shoal.accel import archive, native
 from shoal.accel.archive import DecompressionError, TooLarge, compress, decompress, decompress_stream
-from tests.support.fixtures.accel import both, purely
+from tests.support.accel import both, purely
 
 NOISE = random.Random(1).randbytes(66_000)
 DATA = b"".join(b'{"celsius":%d}\n' % (number % 97) for number in range(5_000)) + NOISE + bytes(130_000)

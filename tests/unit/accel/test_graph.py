@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from shoal.accel import graph
-from tests.support.fixtures.accel import both
+from tests.support.accel import both
 
 NODES = ["d", "c", "b", "a", "alone"]
 EDGES = [("a", "b"), ("a", "c"), ("b", "d"), ("c", "d"), ("unknown", "a"), ("d", "unknown")]
