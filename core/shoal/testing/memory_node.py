@@ -75,6 +75,10 @@ class MemoryNode:
             "applied_index": head,
         }
 
+    async def archive_problems(self) -> list[str]:
+        """Return no problems, because this node has no archives."""
+        return []
+
     async def verify(self) -> Verification:
         """Count the stores, streams and events. No problems are reported, because there is no disk to check."""
         memories = [store._memory for store in self.stores.values()]  # noqa: SLF001 - the fakes share their internals
