@@ -62,7 +62,7 @@ async def test_trace_prints_a_tree_and_says_what_is_unclear(node: HttpNode) -> N
     cycle = await trace(node, "e")
     assert cycle.stdout.endswith("└─ cycle: back to e\n")
     assert "form a cycle" in cycle.stderr
-    assert "size limit" in (await trace(node, "a", "--limit", "2")).stderr
+    assert "size limit" in (await trace(node, "a", "--count", "2")).stderr
     assert "--stream, such as: s, other" in (await trace(node, "d")).stderr
     assert json.loads((await trace(node, "d", "--stream", "s", "--json")).stdout)["root"] == "a"
 
@@ -74,3 +74,19 @@ async def test_blocking_calls_return_the_same_chain(node: HttpNode) -> None:
 
     events = (await node.call("GET", "/v1/events/d/chain?stream=s")).json["events"]
     assert await asyncio.to_thread(chain) == [event["event_id"] for event in events] == ["a", "b", "d"]
+
+
+async def test_large_events_truncate_a_response(tmp_path: Path) -> None:
+    async with running_node(tmp_path, {"limits.page_bytes": 100_000}) as node:
+        for n in range(4):
+            metadata = {"causation_id": str(n - 1), "correlation_id": "c"}
+            await node.append(
+                "s", {"event_type": "t", "data": "x" * 60_000, "event_id": str(n), "metadata": metadata}
+            )
+        for path, key in (
+            ("events/3/chain", "events"),
+            ("events/0/graph", "nodes"),
+            ("correlations/c", "events"),
+        ):
+            found = (await node.call("GET", f"/v1/{path}")).json
+            assert (len(found[key]), found["truncated"]) == (2, True)

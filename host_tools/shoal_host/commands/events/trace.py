@@ -39,11 +39,12 @@ Examples:
     help="Print a tree (the default), JSON, or a diagram for Graphviz or Mermaid.",
 )
 @click.option(
-    "--limit",
+    "--count",
+    "limit",
     type=click.IntRange(1, MAX_EVENTS),
     default=MAX_EVENTS,
     show_default=True,
-    help="Show at most this many events.",
+    help="Maximum number of events.",
 )
 @target_options
 def trace(
