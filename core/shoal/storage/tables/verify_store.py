@@ -116,6 +116,8 @@ class StoreVerifier:
                 part()
             except _DAMAGED_VALUE as error:
                 found.add(self._where, f"a stored value has the wrong type: {error}")
+            except apsw.SQLError as error:  # SQLite's integrity check does not cover the names of columns
+                found.add(self._where, f"the definition of a table is damaged: {error}")
 
     @contextmanager
     def _snapshot(self) -> Iterator[Callable[..., Any]]:
