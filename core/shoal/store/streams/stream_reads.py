@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
-from shoal.base.wildcard import compile_wildcard
+from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.model.machine import payload
 from shoal.model.machine.head import Head
@@ -194,16 +194,18 @@ def _last_stored(memory: StoreMemory, stream_id: str, head: Head) -> int:
     return head.version if first is None else first - 1
 
 
-def listed(prefix: str, pattern: str | None, after: str | None, *, system: bool) -> Callable[[str], bool]:
-    """Return a predicate on stream ids that applies the same filters as `Queries.streams` does in SQL."""
-    matches = None if pattern is None else compile_wildcard(pattern)
+def listed(
+    names: Iterable[str], prefix: str, pattern: str | None, after: str | None, *, system: bool
+) -> list[str]:
+    """Return the stream ids that pass the same filters as `Queries.streams` applies in SQL."""
     hidden = "" if system or prefix.startswith(payload.SYSTEM_PREFIX) else payload.SYSTEM_PREFIX
-    return lambda name: (
-        name.startswith(prefix)
+    return [
+        name
+        for name in (names if pattern is None else filter_by_wildcard(names, pattern))
+        if name.startswith(prefix)
         and (after is None or name > after)
-        and (matches is None or matches(name))
         and not (hidden and name.startswith(hidden))
-    )
+    ]
 
 
 def _join(

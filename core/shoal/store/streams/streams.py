@@ -337,8 +337,8 @@ class LocalStreams(InProcessStreams):
         limit = count + sum(not head.live for head in changed.values())
         stored = await context.reader.run(context.queries.streams, prefix, pattern, after, limit, system)
         found = [stream for stream in stored if stream.stream_id not in changed]
-        listed = stream_reads.listed(prefix, pattern, after, system=system)
-        found += [StreamInfo(n, head.version) for n, head in changed.items() if head.live and listed(n)]
+        listed = stream_reads.listed(changed, prefix, pattern, after, system=system)
+        found += [StreamInfo(name, changed[name].version) for name in listed if changed[name].live]
         # Python sorts strings by code point, which gives the same order as SQLite's comparison of UTF-8 bytes.
         found.sort(key=attrgetter("stream_id"))
         del found[count:]
