@@ -7,7 +7,7 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -16,6 +16,9 @@ from shoal.errors import ConfigError
 from shoal.node.node import Dependencies, Node
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import ASK_AGAIN_S
+
+_NAME_BYTES: Final = 230
+"""A file name has at most 255 bytes, and a store's files add a suffix to its name."""
 
 
 class _Opening(AbstractAsyncContextManager[LocalStore]):
@@ -35,6 +38,24 @@ class _Opening(AbstractAsyncContextManager[LocalStore]):
     async def __aexit__(self, *exc: object) -> None:
         if self._store is not None:
             await self._store.close()
+
+
+def _require_file_name(name: str) -> None:
+    """Refuse a name for which no file can be created. Once in the journal, it would make every later start fail.
+
+    This is more lenient than `valid_store_name`, because embedded stores with names such as "my store" exist.
+    """
+    try:
+        encoded = os.fsencode(name).removeprefix(b"./")
+        usable = len(encoded) <= _NAME_BYTES and b"/" not in encoded and b"\0" not in encoded
+    except (TypeError, UnicodeEncodeError):
+        usable = False
+    if not usable:
+        raise ConfigError(
+            "store",
+            f"{name!a} cannot be the name of a store: use up to 64 letters, digits, '_', '.' or '-', "
+            "and pass a directory as data_dir",
+        )
 
 
 def open_store(
@@ -57,6 +78,7 @@ def open_store(
 
     Raises ConfigError, and DataDirLocked if this process or another has already opened the directory.
     """
+    _require_file_name(name)
     if not str(data_dir or "").strip():
         raise ConfigError("data_dir", f"must be the path of a directory, not {data_dir!r}")
     try:
