@@ -93,8 +93,15 @@ class ArchiveDirectory:
         self._writer = writer
         self._numbers = count()
 
-    def check(self) -> int:
-        """Return the id of the device that holds the archive. Raises OSError if the archive cannot be written."""
+    def check(self) -> None:
+        """Raise OSError if the archive cannot be written."""
+        self._device()
+        # Some shares report no size at all, and are not full.
+        if self._files.free_bytes(self.path) == 0 and os.statvfs(self.path).f_blocks:
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def _device(self) -> int:
+        """Return the id of the device that holds the archive. Raises OSError unless it is mounted and writable."""
         try:
             device = (self.path / MARKER).stat().st_dev
         except FileNotFoundError:
@@ -106,7 +113,7 @@ class ArchiveDirectory:
 
     def write(self, archived: Archived) -> None:
         """Store the events durably, and read them back. Raises OSError, DamagedFile and InvalidRequest."""
-        device = self.check()
+        device = self._device()
         store, history, life_from, events = archived
         stream_id, first, last = events[0].stream_id, events[0].version, events[-1].version
         stream = self.path / f"{readable_name(store)}-{history}" / stream_folder(stream_id)
@@ -128,7 +135,7 @@ class ArchiveDirectory:
         for directory in (folder, stream, stream.parent, self.path):
             with if_supported():  # some shares cannot sync a directory
                 self._files.sync_dir(directory)
-        if self.check() != device:
+        if self._device() != device:
             raise NotMounted
         for each in own:
             if first <= each.first and each.last <= last:

@@ -174,18 +174,19 @@ def list_(target: Target, *, as_json: bool) -> None:
     """List the policies of the store.
 
     The command also says which policies overrule others. If an age limit does not apply yet, or an archive
-    cannot be written, it says why.
+    cannot be written, it says why. With --json these reasons are in "notes", if there are any.
     """
     found: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
+    delays = with_store(target, lambda store: _all_delays(store, found))
     if as_json:
-        print_json({"policies": found})
+        print_json({"policies": found, "notes": delays} if delays else {"policies": found})
         return
     rows = [(visible(each.name), visible(each.pattern), *_limits(each), each.archive or "") for each in found]
     print_table(("name", "streams", "age", "events", "size", "archive"), rows)
     for policy in found:
         if names := [f"'{other.name}'" for other in found if overrules(policy, other)]:
             note(visible(f"'{policy.name}' overrules {', '.join(names)}"))
-    for text in with_store(target, lambda store: _all_delays(store, found)):
+    for text in delays:
         note(text)
 
 

@@ -152,7 +152,10 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
         board_problems(call.context.config.agent_socket), call.context.node.archive_problems()
     )
     problems = (*of_board, *of_archives)
-    return call.respond(msgspec.structs.replace(found, clock=clock, conflict=conflict, problems=problems))
+    level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
+    return call.respond(
+        msgspec.structs.replace(found, level=level, clock=clock, conflict=conflict, problems=problems)
+    )
 
 
 async def verify(call: Call, query: NoQuery) -> web.StreamResponse:

@@ -1,0 +1,59 @@
+"""An archive that cannot be written shows wherever a user looks for trouble."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from shoal.http import board_health
+from shoal.node.node import Dependencies
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.transfer.archive_files import MARKER
+from shoal_host.group import main
+from tests.support.archives import disk, with_archives
+from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.nodes import opened
+
+
+async def test_a_full_disk_is_reported_before_any_write(tmp_path: Path) -> None:
+    usb = disk(tmp_path / "usb")
+
+    class FullUsb(RealFiles):
+        def free_bytes(self, path: Path) -> int:
+            return 0 if path == usb else super().free_bytes(path)
+
+    async with opened(with_archives(tmp_path / "data", usb=usb), Dependencies(files=FullUsb())) as node:
+        (problem,) = await node.archive_problems()
+        assert "is full" in problem
+
+
+async def test_the_leaders_unmounted_archive_shows_in_health_and_in_commands_sent_to_a_follower(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(board_health, "level_of", lambda *_: "ok")  # whatever the state of this machine
+    one, two = disk(tmp_path / "one"), disk(tmp_path / "two")
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        leader = await cluster.grow(2, archives=[f"usb={one}"])
+        await cluster.stop("n2")
+        follower = await cluster.start("n2", archives=[f"usb={two}"])
+        await cluster.ready("n2")
+        await cluster.restore_leader("n1")
+        await until(lambda: leader.node.members.archives() == {"n2": ("usb",)})
+
+        async def shoal(*arguments: str) -> Any:
+            line = [*arguments, "--url", follower.http.url, "--json"]
+            return json.loads((await asyncio.to_thread(CliRunner().invoke, main, line)).stdout)
+
+        await shoal("retention", "set", "s", "--max-count", "5", "--archive", "usb")
+        assert (await leader.http.call("GET", "/v1/health")).json["level"] == "ok"
+        (one / MARKER).unlink()
+        health = (await leader.http.call("GET", "/v1/health")).json
+        assert health["level"] == "elevated"
+        assert (await shoal("retention", "list"))["notes"] == health["problems"]
+        (step,) = [each for each in (await shoal("doctor"))["steps"] if "not mounted" in each["what"]]
+        assert leader.http.url in step["step"]
