@@ -65,7 +65,8 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
         print_json({"ok": good, "steps": [dict(zip(names, row, strict=True)) for row in rows]})
     else:
         print_table(("step", "result", "what", "to do"), rows)
-        click.echo("no step fails" if good else "start by fixing the first step that fails")
+        warned = ", but see the warnings" if any(row[1] == "warning" for row in rows) else ""
+        click.echo(f"no step fails{warned}" if good else "start by fixing the first step that fails")
     if not good:
         sys.exit(ERROR)
 
@@ -77,6 +78,9 @@ async def _examine(config: str | None, target: Target) -> list[Row]:
         for url in client.urls:
             rows += await _check_node(client, url)
         asked = await client.ask_all()
+        for other in asked:
+            if other.url not in client.urls and other.view is not None:
+                rows += await _check_member(client, other.url)
     found = [each.view for each in asked if each.view is not None]
     if settings is not None and settings.mode == "cluster":
         rows += await _discovery(settings, found)
@@ -144,9 +148,7 @@ async def _check_node(client: ClusterClient, url: str) -> list[Row]:
     if what_and_todo := health.get("conflict"):
         what, _, todo = what_and_todo.partition(". ")
         rows.append(("identity", "FAILS", what, todo))
-    for problem in health.get("problems", ()):
-        what, _, todo = problem.partition(". ")
-        rows.append(("health", "warning", what, todo))
+    rows += _problems("health", health)
     rows += await _clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
         await client.get(url, "/readyz")
@@ -158,6 +160,20 @@ async def _check_node(client: ClusterClient, url: str) -> list[Row]:
     except ShoalError as error:
         return [*rows, ("acceleration", "warning", str(error), advice(error) or "see the log of that node")]
     return [*rows, acceleration(info)]
+
+
+async def _check_member(client: ClusterClient, url: str) -> list[Row]:
+    """Report the problems of a member that the user did not name, such as a leader whose archive is full."""
+    step = f"health of {url}"
+    try:
+        return _problems(step, msgspec.json.decode((await client.get(url, "/v1/health")).body))
+    except ShoalError as error:
+        return [(step, "warning", str(error), advice(error) or "see the log of that node")]
+
+
+def _problems(step: str, health: dict[str, Any]) -> list[Row]:
+    parts = (problem.partition(". ") for problem in health.get("problems", ()))
+    return [(step, "warning", what, todo) for what, _, todo in parts]
 
 
 def acceleration(info: dict[str, Any]) -> Row:
