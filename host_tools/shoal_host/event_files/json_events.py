@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
 from typing import Any, Final
 
 import msgspec
@@ -52,6 +53,12 @@ class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
 
 class _PrintedPage(msgspec.Struct):
     events: list[msgspec.Raw]
+    stream_id: str | None = None
+    next: Any = None
+
+
+class _Placed(msgspec.Struct):
+    position: int = 0
 
 
 def whole_event(raw: bytes, place: str) -> NewEvent:
@@ -88,10 +95,10 @@ def read_whole_events(lines: Lines, *, of_file: bool) -> Iterator[Record]:
                 raise InvalidRequest(
                     f"line {number} begins a value that is too large: put each event on one line"
                 )
-        yield from _printed_events(bytes(document), number)
+        yield from _printed_events(bytes(document), number, lines.warn)
         return
     while _PRINTED_PAGE.match(_next_object(lines)):
-        yield from _printed_events(next(lines), lines.number)
+        yield from _printed_events(next(lines), lines.number, lines.warn)
     yield from read_json_events(lines, whole_event, arrays=True, of_file=of_file)
 
 
@@ -100,14 +107,24 @@ def _next_object(lines: Lines) -> bytes:
     return lines.beginning() if lines.beginning(0).lstrip().startswith(b"{") else b""
 
 
-def _printed_events(document: bytes, number: int) -> Iterator[Record]:
+def _printed_events(document: bytes, number: int, warn: Callable[[str], None]) -> Iterator[Record]:
+    """Yield the events of a printed page, oldest first even if it was read backward."""
     try:
         page = msgspec.json.decode(document, type=_PrintedPage)
+        positions = [msgspec.json.decode(raw, type=_Placed).position for raw in page.events]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidRequest(
             f"line {number} is not what `shoal read --json` prints ({one_line(str(error))}): put each event on one line"
         ) from error
-    for index, raw in enumerate(page.events, 1):
+    if page.stream_id is not None and page.next is not None:
+        warn(
+            f"line {number} has only a part of the stream {page.stream_id!r}: "
+            "give `shoal read` a larger --count, or use `shoal export`"
+        )
+    numbered = list(enumerate(page.events, 1))
+    if all(newer > older for newer, older in pairwise(positions)):
+        numbered.reverse()
+    for index, raw in numbered:
         yield Record(number, whole_event(bytes(raw), f"event {index} in line {number}"))
 
 
