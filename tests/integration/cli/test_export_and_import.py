@@ -169,6 +169,25 @@ async def test_the_order_between_streams_can_be_kept(old: Board, new: Board, fil
     assert await new.content() == await old.content()
 
 
+async def test_an_event_stays_after_its_cause(old: Board, new: Board, file: Path) -> None:
+    for n, name in enumerate("abacb"):
+        await old.add(name, NewEvent("t", n, {"causation_id": f"e{n - 1}"}, event_id=f"e{n}"))
+    await old.shoal("export", file)
+    await new.shoal("import", file)
+    assert await new.content() == await old.content()
+
+
+@pytest.mark.parametrize(("options", "stored"), [(["--backward"], [0, 1, 2]), (["--count", "2"], [0, 1])])
+async def test_a_printed_page_is_appended_oldest_first_and_a_part_is_reported(
+    old: Board, new: Board, file: Path, options: list[str], stored: list[int]
+) -> None:
+    await old.add("s", *(NewEvent("t", n) for n in range(3)))
+    file.write_text((await old.shoal("read", "s", "--json", *options)).splitlines()[0] + "\n")
+    output = await new.shoal("append", "s", "-", "--file", file)
+    assert [event.data for event in await new.store.streams.read("s")] == stored
+    assert ("only a part of the stream 's'" in output) == (len(stored) < 3)
+
+
 async def cut(board: Board, snapshot: int | None) -> None:
     """Give the stream `s` the sum 21 in six events, and remove the first three."""
     await board.count_to("s", 6)
@@ -202,6 +221,17 @@ async def test_a_stream_whose_aggregate_would_be_wrong_is_refused(
     assert "aggregate would be wrong" in output
     assert "1 events were stored" in output
     assert "3 events were stored" in await new.shoal("import", file, "--no-snapshot")
+
+
+@pytest.mark.parametrize("snapshot", [None, 2])
+async def test_as_many_other_events_are_not_taken_for_the_removed_beginning(
+    old: Board, new: Board, file: Path, snapshot: int | None
+) -> None:
+    await cut(old, snapshot)
+    await old.shoal("export", file)
+    await new.count_to("s", 3)
+    assert "the store has other, newer events" in await new.shoal("import", file, code=3)
+    assert await new.store.streams.get_version("s") == 2
 
 
 async def test_archives_must_come_oldest_first_and_may_overlap(

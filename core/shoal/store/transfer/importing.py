@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from itertools import takewhile
 from typing import Any, Final
 
 from msgspec import Raw
@@ -96,7 +97,7 @@ class Import:
         if beginning is not None and not stream_id.startswith(SYSTEM_PREFIX):
             await self._begin(beginning, event)
         if stream_id in batch:
-            if self._keep_order and stream_id != next(reversed(batch)):
+            if stream_id != next(reversed(batch)) and (self._keep_order or self._precedes_cause(event)):
                 await self._flush()
         elif len(batch) >= _BATCH_STREAMS:
             await self._flush()
@@ -111,6 +112,14 @@ class Import:
                 await self._save(snapshot, event)
                 del self.awaiting_snapshot[stream_id]
 
+    def _precedes_cause(self, event: Event) -> bool:
+        """Return whether the batch would store `event` before its cause. It stores one stream after the other."""
+        if b"causation_id" not in (event.metadata_raw or b""):
+            return False
+        cause = event.metadata.get("causation_id")
+        later = takewhile(lambda stream_id: stream_id != event.stream_id, reversed(self._batch))
+        return any(other.event_id == cause for stream_id in later for other in self._batch[stream_id])
+
     async def _begin(self, beginning: Beginning, first: Event) -> None:
         """Decide whether the stream in the store can continue with `first`, and whether it needs the snapshot."""
         stream_id, snapshot = beginning.stream_id, beginning.snapshot
@@ -124,14 +133,13 @@ class Import:
         known = page and await self._find(stream_id, first.event_id)
         if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
             reason = _why_uncovered(beginning)
-        elif known or page.version == first.version - 1:
+        elif known:
             reason = None  # the store has the earlier events, or its own snapshot of them
-            if known and known.version != first.version:
+            if known.version != first.version:
                 return
         else:
-            reason = (
-                f"the file has it from version {first.version}, but in the store it ends at {page.version}"
-            )
+            last = await self._store.streams.read_page(stream_id, page.version, 1)
+            reason = _why_not_continued(last.events[-1], first)
         if reason is None and snapshot is not None:
             self.awaiting_snapshot[stream_id] = snapshot
         elif reason is not None and self._require_snapshot:
@@ -285,6 +293,17 @@ def _why_uncovered(beginning: Beginning) -> str | None:
         return f"{lacking} and has no snapshot of them" if beginning.version else None
     if snapshot.version < beginning.version and not isinstance(snapshot.data, Mapping):
         return f"{lacking}, and their snapshot is not an object that the next event can be folded into"
+    return None
+
+
+def _why_not_continued(last: Event, first: Event) -> str | None:
+    """Return why the file's `first` event cannot be the one after the store's `last`, or None if it can."""
+    begins = f"the file has it from version {first.version}"
+    if last.version != first.version - 1:
+        return f"{begins}, but in the store it ends at {last.version}"
+    # The file does not name the event before `first`. Only the times can show that `last` is a different one.
+    if last.clock_us > max(first.epoch_us, first.clock_us):
+        return f"{begins}, but the store has other, newer events before that version"
     return None
 
 
