@@ -43,14 +43,14 @@ xxhash3 = xxh3_64
 def xxhash64(data: Data, seed: int = 0) -> int:
     """XXH64 of `data`, as an unsigned 64-bit number."""
     if _native is None:
-        return xxh.xxh64(bytes(data), seed & _U64)
+        return xxh.xxh64(bytes(memoryview(data)), seed & _U64)
     return int(_native.xxh64_intdigest(data, seed & _U64))
 
 
 def fnv1a(data: Data) -> int:
     """The 64-bit FNV-1a hash of `data`. It always runs in Python and takes about 0.1 us per byte."""
     value = _FNV_OFFSET
-    for byte in bytes(data):
+    for byte in bytes(memoryview(data)):
         value = (value ^ byte) * _FNV_PRIME & _U64
     return value
 

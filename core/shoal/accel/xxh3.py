@@ -32,7 +32,7 @@ _START = (_P32_3, _P64_1, _P64_2, _P64_3, _P64_4, _P32_2, _P64_5, _P32_1)
 
 def xxh3_64(data: bytes | bytearray | memoryview, seed: int = 0) -> int:
     """XXH3 of `data`, as an unsigned 64-bit number."""
-    raw = bytes(data)
+    raw = bytes(memoryview(data))
     size = len(raw)
     seed &= _U64
     if size <= 16:

@@ -37,6 +37,13 @@ def test_xxh3_takes_any_bytes() -> None:
     assert xxh3_64(raw, 7) != xxh3_64(raw)
 
 
+@pytest.mark.parametrize("function", [xxh3.xxh3_64, accel_hash.xxhash64, fnv1a])
+def test_pure_hashes_refuse_a_number_as_the_native_ones_do(function, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(accel_hash, "_native", None)
+    with pytest.raises(TypeError, match="bytes-like"):
+        function(5)
+
+
 def test_xxh3_never_changes() -> None:
     assert xxh3_64(b"") == 0x2D06800538D394C2
 
