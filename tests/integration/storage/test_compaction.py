@@ -20,10 +20,11 @@ from shoal.storage.disk.workers import run_job
 from shoal.storage.engine import writer
 from shoal.storage.engine.engine import Engine
 from shoal.storage.tables.database import LEAST_PAGES
+from shoal.storage.tables.related_index import unindexed_through
 from shoal.storage.transfer import live_copy
 from shoal.storage.transfer.install import INSTALL, remove_replaced
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
-from shoal.types import ANY_VERSION
+from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.nodes import commit, events, everything, image, opened, settle, small
 
 PAD = 900
@@ -110,6 +111,32 @@ async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path
         assert await everything(again) == live
         kinds = {each.connection.pragma("auto_vacuum") for each in again._engine.databases()}
         assert kinds == {2}  # Incremental auto-vacuum releases free pages only on request.
+
+
+async def test_the_causation_index_keeps_the_events_from_before_and_during_compaction(tmp_path: Path) -> None:
+    config = with_own_directory(tmp_path)
+    async with filled(config) as node:
+        streams, replaced = node.store("main").streams, node._engine.stores["main"].db.path
+        ids: list[str] = []
+
+        async def extend_chain() -> None:
+            metadata = {"causation_id": ids[-1] if ids else "command", "correlation_id": "job"}
+            ids.append(f"e{len(ids)}")
+            await streams.append("chain", ANY_VERSION, [NewEvent("t", {}, metadata, event_id=ids[-1])])
+
+        await extend_chain()
+        await streams.append("gone", ANY_VERSION, [NewEvent("t", {}, {"causation_id": "e0"})])
+        await commit(node)
+        await streams.delete("gone", hard=True)
+        async with asyncio.timeout(30):
+            while await asyncio.to_thread(replaced.exists):
+                await extend_chain()
+    async with opened(config) as node:
+        store = node.store("main")
+        assert await store._context.read_applied(unindexed_through) == 0
+        assert [each.event_id for each in await store.causation.get_correlated("job")] == ids
+        assert [each.event_id for each in await store.causation.get_effects("e0")] == ["e1"]
+        assert (await node.verify()).problems == []
 
 
 async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path) -> None:

@@ -118,9 +118,9 @@ def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
     """Return the first and last position at which a causation id resolves to this event, by `_cause_among`."""
     positions = lookups.positions_of(unpack(row[EVENT_ID]))
     index = bisect_left(positions, row[POSITION])
-    return row[POSITION] + 1 if index else 1, positions[index + 1] if index + 1 < len(
-        positions
-    ) else MAX_VERSION
+    first = row[POSITION] + 1 if index else 1
+    last = positions[index + 1] if index + 1 < len(positions) else MAX_VERSION
+    return first, last
 
 
 def cause_of(lookups: Lookups, row: Row) -> TracedEvent:
@@ -166,9 +166,8 @@ class Walk:
             root = None
         else:
             root = self._add_causes(find(self._lookups, event_or_correlation_id, stream_id))
-            for position in list(
-                self._rows
-            ):  # the event's own effects come first, in case a limit is reached
+            # The event's own effects come first, in case a limit is reached.
+            for position in list(self._rows):
                 self._add_effects(position)
         nodes = sorted(self._rows)
         pairs = graph.build_edges([(position, self._causes.get(position)) for position in nodes])
