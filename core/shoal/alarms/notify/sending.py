@@ -45,7 +45,7 @@ async def _try(url: str, notification: Notification, reached: frozenset[str], li
         try:
             outcome.set_result(_send_blocking(url, notification, reached, limits))
         except Exception as error:  # noqa: BLE001 - reported; a server's response must not stop other alarms
-            outcome.set_result(Outcome("failed", _reason(error)))
+            outcome.set_result(Outcome("failed", reason_for(error)))
 
     # Use a dedicated daemon thread. In a shared pool, an unresponsive target or DNS server would delay other targets,
     # unrelated work, and process exit.
@@ -73,7 +73,7 @@ def _send_blocking(url: str, notification: Notification, reached: frozenset[str]
             return send_mail(target, notification, reached, limits)
 
 
-def _reason(error: Exception) -> str:
+def reason_for(error: Exception) -> str:
     """Describe a delivery error for the user. Library error messages are avoided, as they may quote the URL."""
     match error:
         case NotDelivered():

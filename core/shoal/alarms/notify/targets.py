@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
 
@@ -11,7 +12,7 @@ HIDDEN: Final = "***"
 _PORTS: Final = {"http": 80, "https": 443, "mqtt": 1883, "mqtts": 8883, "smtp": 25, "smtps": 465}
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9_+'-]+(\.[A-Za-z0-9_+'-]+)*@[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*")
 _HOST: Final = re.compile(r"([\w-]{1,63}\.)*[\w-]{1,63}\.?|[0-9a-f:.]*:[0-9a-f:.]*", re.ASCII)
-_ESCAPE: Final = "in a password, write / as %2F, ? as %3F, # as %23 and @ as %40"
+ESCAPE: Final = "in a password, write / as %2F, ? as %3F, # as %23 and @ as %40"
 
 
 class Server(NamedTuple):
@@ -50,26 +51,32 @@ Target = Webhook | Topic | Mailbox
 
 def parse_target(url: str) -> Target:
     """Parse the URL of a notification target. Raises ValueError."""
+    server, parts = parse_server(url, _PORTS), urlsplit(url)
+    if parts.scheme.startswith("http"):
+        return Webhook(url)
+    return _topic(server, parts) if parts.scheme.startswith("mqtt") else _mailbox(server, parts)
+
+
+def parse_server(url: str, ports: Mapping[str, int]) -> Server:
+    """Parse a URL's address and credentials. `ports` maps the allowed schemes to default ports. Raises ValueError."""
     if not url.isprintable() or " " in url or "#" in url:
-        raise ValueError(f"a target must not contain spaces, control characters or #; {_ESCAPE}")
+        raise ValueError(f"a URL must not contain spaces, control characters or #; {ESCAPE}")
     try:
         parts = urlsplit(url)
         port = parts.port
     except ValueError:
-        raise ValueError(f"the host or port of the target is not valid; {_ESCAPE}") from None
-    if parts.scheme not in _PORTS or not _HOST.fullmatch(host := parts.hostname or ""):
-        raise ValueError(f"a target must begin with one of {', '.join(_PORTS)}, followed by :// and a host")
-    if parts.scheme.startswith("http"):
-        return Webhook(url)
+        raise ValueError(f"the host or port of the URL is not valid; {ESCAPE}") from None
+    if parts.scheme not in ports or not _HOST.fullmatch(host := parts.hostname or ""):
+        raise ValueError(f"the URL must begin with one of {', '.join(ports)}, followed by :// and a host")
     login = unquote(parts.username or ""), unquote(parts.password or "")
-    server = Server(host, port or _PORTS[parts.scheme], parts.scheme.endswith("s"), *login)
-    return _topic(server, parts) if parts.scheme.startswith("mqtt") else _mailbox(server, parts)
+    tls = parts.scheme.endswith("s") and parts.scheme[:-1] in ports
+    return Server(host, port or ports[parts.scheme], tls, *login)
 
 
 def _topic(server: Server, parts: SplitResult) -> Topic:
     name = unquote(parts.path[1:])
     if "@" in parts.path:  # probably part of an unescaped password, which must not be shown as the topic
-        raise ValueError(f"write @ in a topic as %40; {_ESCAPE}")
+        raise ValueError(f"write @ in a topic as %40; {ESCAPE}")
     if parts.query or not name or not name.isprintable() or {"+", "#"} & {*name}:
         raise ValueError("write mqtt://HOST/TOPIC, with a topic that has no wildcards")
     return Topic(server, name)

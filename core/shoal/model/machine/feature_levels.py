@@ -51,6 +51,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Each alarm is saved separately, and the waiting periods of disk, lag and away alarms survive restarts.",
         "Retention and `shoal scavenge` can write events to an archive before they remove them.",
         "Causation ids and correlation ids are indexed. Existing events are added to the index in the background.",
+        "Inputs store MQTT messages, and outputs send events to other systems (`shoal input`, `shoal output`).",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -88,6 +89,9 @@ SEPARATE_ALARMS: Final = 3
 
 ARCHIVES: Final = 3
 """From this level on, a retention policy can name an archive."""
+
+CONNECTORS: Final = 3
+"""From this level on, inputs and outputs can be defined."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -1,0 +1,114 @@
+"""The interface that a running input or output implements, and what the node provides to it."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, Literal, NamedTuple, Protocol
+
+from msgspec.structs import asdict
+
+from shoal.base.clock import Clock
+from shoal.connectors.views import Counts, Status
+from shoal.store.local import LocalStore
+from shoal.types import timestamp
+
+RATE_WINDOW_S: Final = 60
+ERROR_CHARACTERS: Final = 500
+
+_log = logging.getLogger("shoal.connectors")
+
+
+class ConnectorError(Exception):
+    """The other side cannot be used. The message is for the user: it gives the remedy and never quotes the URL."""
+
+
+class Connector(Protocol):
+    """An input or output on the leader. A change of its definition or of the leader creates a new instance.
+
+    The constructor does no I/O. It raises InvalidRequest if the definition is not valid.
+    """
+
+    async def run(self) -> None:
+        """Transfer until cancelled, and wait out outages. After an error, `run` is called again with a delay."""
+
+    async def test(self) -> None:
+        """Check the other side without disturbing `run`, and transfer nothing. Raises ConnectorError, OSError."""
+
+    async def status(self) -> Counts:
+        """Return the counts without contacting the other side. This also works while `run` is not running."""
+
+    async def remove(self) -> None:
+        """Release what the connector holds, after `run` has ended for good. Raises ConnectorError, OSError."""
+
+
+class Activity:
+    """Records the successes and failures of one connector, and logs each failure once."""
+
+    def __init__(self, label: str, clock: Clock, secrets: Iterable[str] = ()) -> None:
+        self._label = label
+        self._clock = clock
+        self._secrets = sorted(filter(None, secrets), key=len, reverse=True)
+        self._started_s = clock.monotonic_ms() // 1_000
+        self._per_second: deque[list[int]] = deque(maxlen=RATE_WINDOW_S)
+        self._transferred = 0
+        self._success_us: int | None = None
+        self._error_us: int | None = None
+        self.error: str | None = None
+        self.state: Literal["starting", "running", "failing"] = "starting"
+
+    def succeeded(self, count: int = 0) -> None:
+        """Record that `count` events were transferred. Pass 0 when the other side has accepted a connection."""
+        if self.state == "failing":
+            _log.info("%s works again", self._label)
+        self.state, self._success_us = "running", self._clock.wall().epoch_us
+        self._transferred += count
+        second = self._clock.monotonic_ms() // 1_000
+        if not self._per_second or self._per_second[-1][0] != second:
+            self._per_second.append([second, 0])
+        self._per_second[-1][1] += count
+
+    def failed(self, reason: str) -> None:
+        """Record that the connector cannot work at the moment. It is failing until `succeeded` is called."""
+        reason = self.safe(reason)
+        if self.state != "failing" or reason != self.error:
+            _log.warning("%s is failing and will be retried: %s", self._label, reason)
+        self.state, self.error, self._error_us = "failing", reason, self._clock.wall().epoch_us
+
+    def safe(self, text: str) -> str:
+        """Return `text` as one short line without secrets, which a server may have quoted."""
+        for secret in self._secrets:
+            text = text.replace(secret, "***")
+        return "".join(each if each.isprintable() else " " for each in text[:ERROR_CHARACTERS])
+
+    def status(self, counts: Counts) -> Status:
+        """Combine `counts` with what was recorded. The rate is the mean of the last minute."""
+        now_s = self._clock.monotonic_ms() // 1_000
+        recent = sum(count for second, count in self._per_second if second > now_s - RATE_WINDOW_S)
+        return Status(
+            **asdict(counts),
+            state=self.state,
+            transferred=self._transferred,
+            rate_per_s=round(recent / min(RATE_WINDOW_S, now_s - self._started_s + 1), 3),
+            last_success_at=None if self._success_us is None else timestamp(self._success_us),
+            last_error=self.error,
+            last_error_at=None if self._error_us is None else timestamp(self._error_us),
+        )
+
+
+class ConnectorContext(NamedTuple):
+    """What the node provides to a connector.
+
+    `id` is 16 random hexadecimal digits. `saved` is the JSON that was last passed to `save`, or `null` at first. Both
+    survive a change of the leader or of the definition, but not the connector's removal. `save` returns when the JSON
+    is replicated, and raises Unavailable.
+    """
+
+    name: str
+    id: str
+    store: LocalStore
+    clock: Clock
+    activity: Activity
+    saved: bytes
+    save: Callable[[bytes], Awaitable[None]]

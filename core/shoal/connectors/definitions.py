@@ -1,0 +1,97 @@
+"""The definitions of inputs and outputs, and the checks that apply to all of their URLs."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+from urllib.parse import parse_qs, urlsplit
+
+import msgspec
+from msgspec import Meta
+
+from shoal.alarms.notify.targets import ESCAPE, Server, parse_server
+from shoal.errors import InvalidRequest
+from shoal.model.machine.feature_levels import CONNECTORS
+
+Kind = Literal["input", "output"]
+
+MAX_TOPICS: Final = 64
+PORTS: Final[dict[Kind, dict[str, int]]] = {
+    "input": {"mqtt": 1883, "mqtts": 8883},
+    "output": {
+        "shoal+https": 4589,
+        "shoal+http": 4589,
+        "postgresql": 5432,
+        "postgres": 5432,
+        "influxdb": 8086,
+        "influxdbs": 8086,
+        "mqtt": 1883,
+        "mqtts": 8883,
+    },
+}
+"""The URL schemes of each kind of connector, with their default ports."""
+
+_Url = Annotated[str, Meta(max_length=2048)]
+_Text = Annotated[str, Meta(min_length=1, max_length=256)]
+
+
+class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An input, which stores the messages of an MQTT broker as events.
+
+    `url` is `mqtt(s)://USER:PASSWORD@HOST:PORT`. To keep the stored credentials, send the URL as the API shows it.
+    `topics` and `exclude` are MQTT topic filters. `stream_template` and `type_template` give each event's stream id and
+    type. `time_field` is the path of a field that holds the event's time.
+    """
+
+    url: _Url
+    topics: Annotated[tuple[_Text, ...], Meta(min_length=1, max_length=MAX_TOPICS)]
+    exclude: Annotated[tuple[_Text, ...], Meta(max_length=MAX_TOPICS)] = ()
+    stream_template: _Text | None = None
+    type_template: _Text | None = None
+    time_field: _Text | None = None
+
+
+class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An output, which sends the events of the streams that match `stream_pattern` to `url`.
+
+    To keep the stored credentials, send the URL as the API shows it. `start` says where a new output begins. `prefix`
+    is put before each stream id at the target. `table` names the table in PostgreSQL.
+    """
+
+    url: _Url
+    stream_pattern: _Text | None = None
+    start: Literal["beginning", "now"] = "beginning"
+    prefix: _Text | None = None
+    table: _Text | None = None
+
+
+Definition = InputDefinition | OutputDefinition
+
+
+def server_of(url: str, kind: Kind) -> Server:
+    """Return the address and the credentials in a connector's URL. Raises InvalidRequest, which never quotes the URL.
+
+    A token without a colon, as in `shoal+https://TOKEN@host`, is returned as the user.
+    """
+    try:
+        server = parse_server(url, PORTS[kind])
+    except ValueError as error:
+        raise InvalidRequest(str(error), pointer="/url") from None
+    # Only the part before the host is hidden, so a secret must not be anywhere else.
+    parts = urlsplit(url)
+    if "@" in parts.path + parts.query:
+        raise InvalidRequest(f"write @ after the host as %40; {ESCAPE}", pointer="/url")
+    if any(key == "p" or "pass" in key or "token" in key for key in parse_qs(parts.query.lower())):
+        raise InvalidRequest(
+            "put the secret before the host, where it is hidden: USER:PASSWORD@HOST or TOKEN@HOST",
+            pointer="/url",
+        )
+    return server
+
+
+def check_level(confirmed: int) -> None:
+    """Raise InvalidRequest, with the remedy, if the feature level `confirmed` has no connectors."""
+    if confirmed < CONNECTORS:
+        raise InvalidRequest(
+            f"inputs and outputs need feature level {CONNECTORS}: update every node, then run "
+            "`shoal cluster confirm`"
+        )

@@ -1,0 +1,43 @@
+"""The data about inputs and outputs that clients receive. It contains no secrets."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+
+class Refusal(msgspec.Struct, frozen=True):
+    """A message that an input could not store, or an event that an output parked. `subject` is its topic or its id."""
+
+    subject: str
+    reason: str
+
+
+class Counts(msgspec.Struct, frozen=True, kw_only=True):
+    """What a connector has not transferred.
+
+    `lag` counts the events that an output has yet to send, and `parked` those that its target refused. `skipped` counts
+    the messages that an input left out on purpose. `lost` counts the messages that an input could not store, or the
+    events that were removed before an output sent them. `refusals` explains the latest parked or lost ones.
+    """
+
+    lag: int | None = None
+    skipped: int = 0
+    parked: int = 0
+    lost: int = 0
+    refusals: list[Refusal] = []
+
+
+class Status(Counts, frozen=True, kw_only=True):
+    """The state of a connector. `transferred`, the rate and the times (RFC 3339) begin anew with each leader.
+
+    `last_error` remains after the connector has recovered. `state` says whether the error still applies.
+    """
+
+    state: Literal["starting", "running", "failing"]
+    transferred: int
+    rate_per_s: float
+    last_success_at: str | None
+    last_error: str | None
+    last_error_at: str | None
