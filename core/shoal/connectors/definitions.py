@@ -39,7 +39,8 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `url` is `mqtt(s)://USER:PASSWORD@HOST:PORT`. To keep the stored credentials, send the URL as the API shows it.
     `topics` and `exclude` are MQTT topic filters. `stream_template` and `type_template` give each event's stream id and
-    type. `time_field` is the path of a field that holds the event's time.
+    type. `time_field` is the path of a field that holds the event's time, and `time_zone` applies to times without a
+    zone.
     """
 
     url: _Url
@@ -48,6 +49,8 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stream_template: _Text | None = None
     type_template: _Text | None = None
     time_field: _Text | None = None
+    time_zone: _Text | None = None
+    max_message_bytes: Annotated[int, Meta(ge=1, le=1 << 24)] = 1 << 18
 
 
 class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
