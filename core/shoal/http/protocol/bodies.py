@@ -6,8 +6,12 @@ Large bodies are decoded in a thread, one at a time, because decoded values take
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from functools import cache
+import gzip
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache, partial
+from io import BytesIO
 from typing import Annotated, Any, Concatenate, Final, ParamSpec, TypeVar, cast
 
 import msgspec
@@ -50,20 +54,40 @@ class BodyReader:
         self, work: Callable[Concatenate[bytes, P], T], raw: bytes, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Return the result of running `work` on a large body in a thread. Raises TooBusy if too many are waiting."""
-        if len(raw) > self._budget:
+        with self.reserved(len(raw)):
+            return await self.off_loop(partial(work, raw, *args, **kwargs))
+
+    @contextmanager
+    def reserved(self, size: int) -> Iterator[None]:
+        """Count `size` bytes against the budget during the block. Raises TooBusy."""
+        if size > self._budget:
             raise TooBusy("too many large bodies are being read at once: try again")
-        self._budget -= len(raw)
+        self._budget -= size
         try:
-            async with self._decoding:
-                return await asyncio.to_thread(work, raw, *args, **kwargs)
+            yield
         finally:
-            self._budget += len(raw)
+            self._budget += size
+
+    async def off_loop(self, work: Callable[[], T]) -> T:
+        """Return the result of running `work` in a thread, after the work on other bodies."""
+        async with self._decoding:
+            return await asyncio.to_thread(work)
 
     async def read(self, request: web.BaseRequest, max_bytes: int | None = None) -> bytes:
         """The whole body. Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest."""
-        headers, limit = request.headers, max_bytes or self._limit
-        if headers.get("Content-Encoding", "identity").lower() != "identity":
+        if request.headers.get("Content-Encoding", "identity").lower() != "identity":
             raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
+        return await self._as_sent(request, max_bytes or self._limit)
+
+    async def read_inflated(self, request: web.BaseRequest, max_bytes: int | None = None) -> bytes:
+        """Like `read`, but the body may be compressed with gzip. The limit applies before and after decompression."""
+        encoding, limit = request.headers.get("Content-Encoding", "").lower(), max_bytes or self._limit
+        if encoding not in {"", "identity", "gzip"}:
+            raise UnsupportedMediaType("Content-Encoding must be gzip or absent", pointer="Content-Encoding")
+        raw = await self._as_sent(request, limit)
+        return await self.in_thread(_inflate, raw, limit) if encoding == "gzip" else raw
+
+    async def _as_sent(self, request: web.BaseRequest, limit: int) -> bytes:
         length = request.content_length
         if length is not None and length > limit:
             raise _too_large(length, limit)
@@ -73,7 +97,7 @@ class BodyReader:
             if len(body) > limit:
                 raise _too_large(len(body), limit)
             return body
-        if headers.get("Expect", "").lower() == "100-continue":
+        if request.headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(_CONTINUE)
             request.writer.output_size = 0  # aiohttp must not count "100 Continue" as the response
         return await self._arriving(request, limit)
@@ -101,6 +125,17 @@ class BodyReader:
         finally:
             self._budget += size
         return b"".join(chunks)
+
+
+def _inflate(raw: bytes, limit: int) -> bytes:
+    try:
+        with gzip.GzipFile(fileobj=BytesIO(raw)) as file:
+            body = file.read(limit + 1)
+    except (OSError, EOFError, zlib.error) as error:
+        raise InvalidRequest(f"the body is not valid gzip: {error}") from error
+    if len(body) > limit:
+        raise _too_large(len(body), limit)
+    return body
 
 
 def _too_large(size: int, limit: int) -> BodyTooLarge:
