@@ -35,10 +35,12 @@ COMMANDS: Final = {
     "flash": "firmware.flash:flash",
     "image": "firmware.image:image",
     "import": "data.import_files:import_files",
+    "input": "cluster.connectors:input_",
     "keys": "firmware.keys:keys",
     "lab": "dev.lab:lab",
     "mp": "mp.mp:mp",
     "ota": "firmware.ota:ota",
+    "output": "cluster.connectors:output",
     "provision": "firmware.provision:provision",
     "qemu": "firmware.qemu:qemu",
     "query": "events.query:query",
@@ -83,6 +85,10 @@ SECTIONS: Final = {
     "Consumers": {
         "subscribe": "Process events one after the other, and acknowledge them.",
         "subscription": "List, watch, change and reset subscriptions.",
+    },
+    "Other systems": {
+        "input": "Store the messages of an MQTT broker as events.",
+        "output": "Send events to PostgreSQL, InfluxDB, MQTT or another shoal.",
     },
     "Boards": {
         "up": "Start a node, or a cluster, on this machine.",

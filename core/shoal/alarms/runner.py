@@ -1,10 +1,10 @@
-"""Runs the alarms of all stores while this node is the leader. If there are no alarms, no timer runs."""
+"""Runs the alarms, or the connectors, of all stores while this node is the leader. Without any, no timer runs."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from shoal.alarms.store_alarms import StoreAlarms
 from shoal.base.clock import Clock
@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from shoal.alarms.probes import Members
 
 
-class AlarmNode(Protocol):
-    """The interface of a node that the alarms use."""
+class LeaderNode(Protocol):
+    """The interface of a node that a runner uses."""
 
     @property
     def leads(self) -> bool: ...
@@ -28,16 +28,35 @@ class AlarmNode(Protocol):
         """The store with this name. Raises NotFound."""
 
 
-class AlarmRunner:
-    """Runs the alarms of all stores on the leader.
+class StoreTasks(Protocol):
+    """The tasks that the leader runs for one store during one term."""
+
+    @property
+    def current(self) -> bool:
+        """Whether the store still exists, and the term has not ended."""
+
+    async def start(self) -> None:
+        """Load the definitions, and start their tasks. Raises Unavailable."""
+
+    async def close(self) -> None:
+        """Stop the tasks."""
+
+
+T = TypeVar("T", bound=StoreTasks)
+
+
+class LeaderRunner(Generic[T]):
+    """Runs the tasks of all stores on the leader. `create` receives a store, and a function to call if a task fails.
 
     Start `run` as a task, and restart it if it fails. Call `wake` whenever the leader may have changed.
     """
 
-    def __init__(self, node: AlarmNode, members: Members) -> None:
+    def __init__(
+        self, node: LeaderNode, create: Callable[[LocalStore, Callable[[BaseException], None]], T]
+    ) -> None:
         self._node = node
-        self._members = members
-        self._stores: dict[str, StoreAlarms] = {}
+        self._create = create
+        self._stores: dict[str, T] = {}
         self._loading = asyncio.Lock()
         self._woken = asyncio.Event()
         self._failures: list[BaseException] = []
@@ -46,8 +65,12 @@ class AlarmRunner:
         """Wake `run`, so that it checks whether this node is the leader."""
         self._woken.set()
 
-    async def of(self, store_name: str) -> StoreAlarms:
-        """The alarms of a store. Raises NotFound, Unavailable."""
+    def running(self) -> list[T]:
+        """The tasks of each store that is loaded. The list is empty on a follower."""
+        return [tasks for tasks in self._stores.values() if tasks.current]
+
+    async def of(self, store_name: str) -> T:
+        """The tasks of a store. Raises NotFound, Unavailable."""
         async with self._loading:
             await self._close_outdated()
             if not self._node.leads:
@@ -55,7 +78,7 @@ class AlarmRunner:
             return await self._load(store_name)
 
     async def run(self) -> None:
-        """Run until cancelled, or until an alarm's task raises an error. Calling `run` again reloads all alarms."""
+        """Run until cancelled, or until a task raises an error. Calling `run` again reloads all definitions."""
         try:
             while not self._failures:
                 self._woken.clear()
@@ -70,21 +93,28 @@ class AlarmRunner:
             await self.close()
 
     async def close(self) -> None:
-        """Stop the alarms of all stores."""
+        """Stop the tasks of all stores."""
         while self._stores:
             await self._stores.popitem()[1].close()
 
-    async def _load(self, store_name: str) -> StoreAlarms:
+    async def _load(self, store_name: str) -> T:
         if store_name not in self._stores:
-            alarms = StoreAlarms(self._node.store(store_name), self._members, self._node.clock, self._failed)
-            await alarms.start()
-            self._stores[store_name] = alarms
+            tasks = self._create(self._node.store(store_name), self._failed)
+            await tasks.start()
+            self._stores[store_name] = tasks
         return self._stores[store_name]
 
     async def _close_outdated(self) -> None:
-        outdated = [name for name, alarms in self._stores.items() if not alarms.current]
+        outdated = [name for name, tasks in self._stores.items() if not tasks.current]
         await asyncio.gather(*(self._stores.pop(name).close() for name in outdated))
 
     def _failed(self, error: BaseException) -> None:
         self._failures.append(error)
         self.wake()
+
+
+class AlarmRunner(LeaderRunner[StoreAlarms]):
+    """Runs the alarms of all stores on the leader."""
+
+    def __init__(self, node: LeaderNode, members: Members) -> None:
+        super().__init__(node, lambda store, failed: StoreAlarms(store, members, node.clock, failed))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -16,7 +16,7 @@ from shoal.alarms.views import Alarm, AlarmList
 from shoal.base.clock import Clock
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
-from shoal.store.documents import Item, PrivateCollection
+from shoal.store.documents import CollectionWriter, Item, PrivateCollection
 from shoal.store.local import LocalStore
 
 if TYPE_CHECKING:
@@ -40,8 +40,7 @@ class StoreAlarms:
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
-        self._saving = asyncio.Lock()
-        self._unsaved: dict[str, None] = {}
+        self._writer = CollectionWriter(self._collection, self._item)
         self._closed = False
 
     @property
@@ -78,8 +77,8 @@ class StoreAlarms:
 
     async def set(self, name: str, rule: AlarmRule) -> Alarm:
         """Create or replace an alarm. Raises InvalidRequest, Unavailable."""
-        await self._save_changes()
-        async with self._saving:
+        await self._writer.save_changes()
+        async with self._writer.lock:
             former = self._alarms.get(name)
             rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
             if not self._collection.separate:
@@ -98,13 +97,13 @@ class StoreAlarms:
 
     async def remove(self, name: str) -> None:
         """Remove an alarm with its undelivered notifications. Raises NotFound, Unavailable."""
-        await self._save_changes()
-        async with self._saving:
+        await self._writer.save_changes()
+        async with self._writer.lock:
             await self._replace(self.get(name).name, None)
 
     async def _replace(self, name: str, state: AlarmState | None) -> None:
         """Save an alarm's new state, or delete the alarm if `state` is None. Apply the change only after saving."""
-        await self._write({name: state})
+        await self._writer.write({name: None if state is None else self._encode(state)})
         self._alarms.pop(name, None)
         if name in self._tasks:
             self._tasks.pop(name).cancel()
@@ -118,8 +117,8 @@ class StoreAlarms:
 
         context = AlarmContext(
             Sources(self._store, self._members, self._clock, self._fields),
-            partial(self._unsaved.setdefault, name),
-            self._save_changes,
+            partial(self._writer.changed, name),
+            self._writer.save_changes,
             lambda: self._collection.separate,
         )
         alarm = self._alarms[name] = RunningAlarm(name, state, context)
@@ -134,24 +133,8 @@ class StoreAlarms:
         if not task.cancelled() and (error := task.exception()) is not None and self.current:
             self._on_failure(error)
 
-    async def _save_changes(self) -> None:
-        """Save every alarm that has changed in memory, or whose last write had an unknown outcome."""
-        async with self._saving:
-            alarms = self._alarms
-            await self._write(
-                {name: alarms[name].state if name in alarms else None for name in self._unsaved}
-            )
+    def _item(self, name: str) -> Item | None:
+        return self._encode(self._alarms[name].state) if name in self._alarms else None
 
-    async def _write(self, states: Mapping[str, AlarmState | None]) -> None:
-        level_2 = not self._collection.separate
-        items = {
-            name: None if state is None else Item(*encode(state, level_2=level_2))
-            for name, state in states.items()
-        }
-        for name in states:
-            self._unsaved.pop(name, None)
-        try:
-            await self._collection.save(items)
-        except BaseException:
-            self._unsaved.update(dict.fromkeys(states))  # the write may or may not have been applied
-            raise
+    def _encode(self, state: AlarmState) -> Item:
+        return Item(*encode(state, level_2=not self._collection.separate))

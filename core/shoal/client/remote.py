@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     import ssl
 
     from shoal.client.alarms import RemoteAlarms
+    from shoal.client.connectors import RemoteConnectors
+    from shoal.connectors.views import Input, Output
 
 
 @documented_by(Store)
@@ -64,6 +66,22 @@ class RemoteStore:
         from shoal.client.alarms import RemoteAlarms
 
         return RemoteAlarms(self._transport)
+
+    @property
+    def inputs(self) -> RemoteConnectors[Input]:
+        """The store's inputs. Only a remote store has this property, because only shoald runs them."""
+        from shoal.client.connectors import RemoteConnectors
+        from shoal.connectors.views import Input
+
+        return RemoteConnectors(self._transport, "input", Input)
+
+    @property
+    def outputs(self) -> RemoteConnectors[Output]:
+        """The store's outputs. Only a remote store has this property, because only shoald runs them."""
+        from shoal.client.connectors import RemoteConnectors
+        from shoal.connectors.views import Output
+
+        return RemoteConnectors(self._transport, "output", Output)
 
     async def aggregate(
         self,

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal, NamedTuple, Protocol
 
 from msgspec.structs import asdict
 
 from shoal.base.clock import Clock
+from shoal.connectors.definitions import Kind
 from shoal.connectors.views import Counts, Status
 from shoal.store.local import LocalStore
 from shoal.types import timestamp
@@ -40,16 +42,17 @@ class Connector(Protocol):
         """Return the counts without contacting the other side. This also works while `run` is not running."""
 
     async def remove(self) -> None:
-        """Release what the connector holds, after `run` has ended for good. Raises ConnectorError, OSError."""
+        """Release what the connector holds, after `run` has ended. Raises ConnectorError, OSError."""
 
 
 class Activity:
     """Records the successes and failures of one connector, and logs each failure once."""
 
-    def __init__(self, label: str, clock: Clock, secrets: Iterable[str] = ()) -> None:
-        self._label = label
+    def __init__(self, label: str, clock: Clock, secret: str = "") -> None:
+        self.label = label
         self._clock = clock
-        self._secrets = sorted(filter(None, secrets), key=len, reverse=True)
+        # Match only whole words, so that a short password does not garble other words.
+        self._secret = re.compile(rf"(?<!\w){re.escape(secret)}(?!\w)") if secret else None
         self._started_s = clock.monotonic_ms() // 1_000
         self._per_second: deque[list[int]] = deque(maxlen=RATE_WINDOW_S)
         self._transferred = 0
@@ -61,7 +64,7 @@ class Activity:
     def succeeded(self, count: int = 0) -> None:
         """Record that `count` events were transferred. Pass 0 when the other side has accepted a connection."""
         if self.state == "failing":
-            _log.info("%s works again", self._label)
+            _log.info("%s works again", self.label)
         self.state, self._success_us = "running", self._clock.wall().epoch_us
         self._transferred += count
         second = self._clock.monotonic_ms() // 1_000
@@ -73,13 +76,13 @@ class Activity:
         """Record that the connector cannot work at the moment. It is failing until `succeeded` is called."""
         reason = self.safe(reason)
         if self.state != "failing" or reason != self.error:
-            _log.warning("%s is failing and will be retried: %s", self._label, reason)
+            _log.warning("%s is failing and will be retried: %s", self.label, reason)
         self.state, self.error, self._error_us = "failing", reason, self._clock.wall().epoch_us
 
     def safe(self, text: str) -> str:
-        """Return `text` as one short line without secrets, which a server may have quoted."""
-        for secret in self._secrets:
-            text = text.replace(secret, "***")
+        """Return `text` as one short line without the secret, which a server may have quoted."""
+        if self._secret is not None:
+            text = self._secret.sub("***", text)
         return "".join(each if each.isprintable() else " " for each in text[:ERROR_CHARACTERS])
 
     def status(self, counts: Counts) -> Status:
@@ -95,6 +98,20 @@ class Activity:
             last_error=self.error,
             last_error_at=None if self._error_us is None else timestamp(self._error_us),
         )
+
+    def metrics(self, status: Status, kind: Kind) -> dict[str, float]:
+        """Return the metrics for `status`. Their names lack the prefix `input_` or `output_`."""
+        values = {
+            "failing": status.state == "failing",
+            "events_total": status.transferred,
+            "events_per_second": status.rate_per_s,
+            "lost_total": status.lost,
+            "last_success_timestamp_seconds": (self._success_us or 0) / 1e6,
+            "last_error_timestamp_seconds": (self._error_us or 0) / 1e6,
+        }
+        if kind == "input":
+            return values | {"skipped_total": status.skipped}
+        return values | {"parked": status.parked} | ({} if status.lag is None else {"lag": status.lag})
 
 
 class ConnectorContext(NamedTuple):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Final, Literal
 from urllib.parse import parse_qs, urlsplit
 
 import msgspec
 from msgspec import Meta
 
-from shoal.alarms.notify.targets import ESCAPE, Server, parse_server
+from shoal.alarms.notify.targets import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
 from shoal.errors import InvalidRequest
 from shoal.model.machine.feature_levels import CONNECTORS
 
@@ -68,6 +69,7 @@ class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 Definition = InputDefinition | OutputDefinition
+DEFINITIONS: Final[dict[Kind, type[Definition]]] = {"input": InputDefinition, "output": OutputDefinition}
 
 
 def server_of(url: str, kind: Kind) -> Server:
@@ -98,3 +100,33 @@ def check_level(confirmed: int) -> None:
             f"inputs and outputs need feature level {CONNECTORS}: update every node, then run "
             "`shoal cluster confirm`"
         )
+
+
+def check_name(name: str) -> None:
+    """Raise InvalidRequest unless `name` can be a part of stream ids and of metrics."""
+    if not re.fullmatch(r"\w[\w.-]{0,63}", name):
+        raise InvalidRequest(
+            "use up to 64 letters, digits, dots, hyphens and underscores as the name, beginning with a letter",
+            pointer="name",
+        )
+
+
+def with_secrets(definition: Definition, former: Definition | None, kind: Kind) -> Definition:
+    """Check the URL. If it hides its credentials, take them from `former`. Raises InvalidRequest."""
+    server_of(definition.url, kind)
+    if not lacks_secrets(definition.url):
+        return definition
+    # Any other URL is refused, so that stored credentials cannot be sent to another server.
+    if former is None or lacks_secrets(former.url) or hide_secrets(former.url) != definition.url:
+        raise InvalidRequest(
+            "no secret is stored for this URL: give the whole URL, without ***", pointer="/url"
+        )
+    return msgspec.structs.replace(definition, url=former.url)
+
+
+def destination(definition: Definition, kind: Kind) -> tuple[object, ...]:
+    """Return what identifies the other side. Credentials and TLS options are not part of that."""
+    server, parts = server_of(definition.url, kind), urlsplit(definition.url)
+    query = {key: value for key, value in parse_qs(parts.query).items() if not key.startswith(("ssl", "ca"))}
+    place = (definition.table, definition.prefix) if isinstance(definition, OutputDefinition) else ()
+    return server.host, server.port, parts.path.strip("/"), query, *place

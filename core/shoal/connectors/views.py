@@ -6,6 +6,8 @@ from typing import Literal
 
 import msgspec
 
+from shoal.connectors.definitions import InputDefinition, OutputDefinition
+
 
 class Refusal(msgspec.Struct, frozen=True):
     """A message that an input could not store, or an event that an output parked. `subject` is its topic or its id."""
@@ -41,3 +43,29 @@ class Status(Counts, frozen=True, kw_only=True):
     last_success_at: str | None
     last_error: str | None
     last_error_at: str | None
+
+
+class Input(InputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=False):
+    """An input with its state. The credentials in `url` are shown as `***`."""
+
+    name: str
+    status: Status
+
+
+class Output(OutputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=False):
+    """An output with its state. The credentials in `url` are shown as `***`."""
+
+    name: str
+    status: Status
+
+
+class InputList(msgspec.Struct, frozen=True):
+    """All inputs, sorted by name."""
+
+    inputs: list[Input]
+
+
+class OutputList(msgspec.Struct, frozen=True):
+    """All outputs, sorted by name."""
+
+    outputs: list[Output]

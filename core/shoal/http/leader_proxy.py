@@ -133,7 +133,7 @@ class LeaderProxy:
                 "the node is shutting down; it is not known whether the leader carried out the request",
                 outcome="unknown",
             )
-        if upstream.status == 400 and call.route.explain_refusal is not None:
+        if upstream.status in {400, 404} and call.route.explain_refusal is not None:
             call.route.explain_refusal(call, body)
         return upstream
 

@@ -34,6 +34,17 @@ class Metric(NamedTuple):
 
 _STORE: Final = ("store",)
 _SUBSCRIPTION: Final = ("store", "subscription")
+_CONNECTOR_METRICS: Final = {
+    "input": {
+        "skipped_total": "Messages that were left out on purpose.",
+        "lost_total": "Messages that could not be stored.",
+    },
+    "output": {
+        "lag": "Matching events that are not yet sent.",
+        "parked": "Events that the target refused.",
+        "lost_total": "Events that were removed before they were sent.",
+    },
+}
 
 METRICS: Final[Mapping[str, Metric]] = {
     "events_appended_total": Metric("counter", "Events appended.", _STORE),
@@ -93,6 +104,18 @@ METRICS: Final[Mapping[str, Metric]] = {
     "subscription_parked": Metric("gauge", "Events parked after too many failed deliveries.", _SUBSCRIPTION),
     "subscription_delivered_total": Metric("counter", "Deliveries of events.", _SUBSCRIPTION),
     "subscription_redeliveries_total": Metric("counter", "Repeated deliveries of events.", _SUBSCRIPTION),
+    **{
+        f"{kind}_{name}": Metric("counter" if name.endswith("_total") else "gauge", doc, ("store", kind))
+        for kind, own in _CONNECTOR_METRICS.items()
+        for name, doc in {
+            "failing": f"1 while the {kind} cannot work, otherwise 0. Only the leader reports {kind}s.",
+            "events_total": f"Events that the {kind} has transferred.",
+            "events_per_second": "Events transferred per second during the last minute.",
+            "last_success_timestamp_seconds": "Unix time of the last success, or 0.",
+            "last_error_timestamp_seconds": "Unix time of the last error, or 0.",
+            **own,
+        }.items()
+    },
 }
 _NODE_METRICS: Final = frozenset(
     {

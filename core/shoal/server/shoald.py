@@ -27,6 +27,7 @@ from shoal.alarms.runner import AlarmRunner
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.config import Config
+from shoal.connectors.store_connectors import ConnectorRunner
 from shoal.devices.discovery_responder import Responder
 from shoal.devices.fleet import Fleet
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
@@ -144,7 +145,7 @@ class Shoald:
             header_timeout_s=config.http.header_timeout_ms / 1000,
         )
         proxy = None if self._cluster is None else self._forward_to_leader(self._cluster)
-        self._start_alarms(proxy)
+        self._start_leader_tasks(proxy)
         stack.push_async_callback(self._drain, listeners)
         scheme = "http" if tls is None else "https"
         for listener in listeners:
@@ -254,17 +255,18 @@ class Shoald:
         cluster.peer_http = forwarded
         return proxy
 
-    def _start_alarms(self, proxy: LeaderProxy | None) -> None:
-        """Evaluate the alarms whenever this node is the leader."""
+    def _start_leader_tasks(self, proxy: LeaderProxy | None) -> None:
+        """Run the alarms and the connectors whenever this node is the leader."""
         context = self._service.context
         members = ClusterMembers(
             context.cluster, self._config.data_dir, None if proxy is None else proxy.ask_member
         )
-        runner = context.alarms = AlarmRunner(self._node, members)
-        self._node.leadership.on_change.append(runner.wake)
-        self._supervisor.start("alarms", runner.run)
-        # close the runner before the leader proxy that it uses
-        self._stack.push_async_callback(runner.close)
+        context.alarms, context.connectors = AlarmRunner(self._node, members), ConnectorRunner(self._node)
+        for name, runner in (("alarms", context.alarms), ("connectors", context.connectors)):
+            self._node.leadership.on_change.append(runner.wake)
+            self._supervisor.start(name, runner.run)
+            # close the runner before the leader proxy that it uses
+            self._stack.push_async_callback(runner.close)
 
     def _start_device_discovery(self, fleet: Fleet) -> None:
         """Answer the discovery requests with which devices (microcontrollers) search the network for a node."""

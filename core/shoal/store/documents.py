@@ -6,6 +6,7 @@ snapshot's metadata, which backups leave out.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
@@ -109,6 +110,11 @@ class PrivateCollection:
         return self._shared.writable
 
     @property
+    def feature_level(self) -> int:
+        """The cluster's current feature level."""
+        return self._shared.feature_level
+
+    @property
     def separate(self) -> bool:
         """Whether each item is saved in its own document (a slot), rather than in one shared document."""
         return bool(self._slot_of) or self._shared.feature_level >= self._separate_from
@@ -170,6 +176,38 @@ class PrivateCollection:
         await self._slots[self._slot_of[name]].save(*_encode({} if item is None else {name: item}))
         if item is None:
             del self._slot_of[name]
+
+
+class CollectionWriter:
+    """Keeps a collection equal to its owner's memory, even after a write with an unknown outcome.
+
+    `current` returns the item that the owner holds under a name, or None.
+    """
+
+    def __init__(self, collection: PrivateCollection, current: Callable[[str], Item | None]) -> None:
+        self.lock = asyncio.Lock()
+        self._collection = collection
+        self._current = current
+        self._unsaved: dict[str, None] = {}
+
+    def changed(self, name: str) -> None:
+        """Mark an item as changed in memory."""
+        self._unsaved[name] = None
+
+    async def save_changes(self) -> None:
+        """Save every item that has changed in memory, or whose last write failed. Raises Unavailable."""
+        async with self.lock:
+            await self.write({name: self._current(name) for name in self._unsaved})
+
+    async def write(self, items: Mapping[str, Item | None]) -> None:
+        """Save `items`. Hold `lock`, and change the memory before you release it. Raises Unavailable."""
+        for name in items:
+            self._unsaved.pop(name, None)
+        try:
+            await self._collection.save(items)
+        except BaseException:
+            self._unsaved.update(dict.fromkeys(items))  # the write may or may not have been applied
+            raise
 
 
 def _encode(items: Mapping[str, Item]) -> tuple[bytes, bytes]:

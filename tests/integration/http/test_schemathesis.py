@@ -52,8 +52,8 @@ checks.positive_data_acceptance.enabled = false
 """
 
 # These routes are excluded because dropping a store would break other requests, a push never ends, and a pull may
-# wait for a minute. An alarm with a generated target would make the node contact that host.
-LEFT_OUT = r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$|^/v1/alarms/\{name\}$"
+# wait for a minute. An alarm or a connector with a generated URL would make the node contact that host.
+LEFT_OUT = r"^/v1/stores|^/v1/subscriptions/\{name\}/(events|pull)$|^/v1/(alarms|inputs|outputs)/\{name\}$"
 
 PHASES = "examples,coverage,fuzzing" if in_soak(1) else "examples,fuzzing"
 """The phase `coverage` sends thousands of requests with boundary values, so only `make soak` runs it."""

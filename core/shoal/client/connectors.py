@@ -1,0 +1,61 @@
+"""The inputs and outputs of a remote store."""
+
+from __future__ import annotations
+
+from typing import Final, Generic, TypeVar
+from urllib.parse import quote
+
+import msgspec
+
+from shoal.alarms.views import TargetResult
+from shoal.client import wire
+from shoal.client.retry import Effect
+from shoal.client.transport import HttpTransport, Request
+from shoal.connectors.definitions import Definition, Kind, check_level
+from shoal.connectors.views import Input, InputList, Output, OutputList
+from shoal.errors import NotFound
+
+V = TypeVar("V", Input, Output)
+
+_WAIT_MS: Final = 20_000
+"""Extra time for requests in which the node contacts the other side."""
+
+
+class RemoteConnectors(Generic[V]):
+    """A client for the `/inputs` or the `/outputs` routes. Every method may raise ShoalError."""
+
+    def __init__(self, transport: HttpTransport, kind: Kind, view: type[V]) -> None:
+        self._transport = transport
+        self._kind = kind
+        self._view: type[V] = view
+
+    async def set(self, name: str, definition: Definition) -> V:
+        """Create or replace a connector. This succeeds even if the other side cannot be reached: see `test`."""
+        body = msgspec.json.encode(definition)
+        request = Request("PUT", self._path(name), Effect.KEYED, body=body, wait_ms=_WAIT_MS)
+        return wire.decode(await self._call(request), self._view)
+
+    async def list(self) -> InputList | OutputList:
+        """Return all connectors of this kind, with their states."""
+        body = await self._call(Request("GET", f"/{self._kind}s"))
+        return wire.decode(body, InputList) if self._kind == "input" else wire.decode(body, OutputList)
+
+    async def test(self, name: str) -> TargetResult:
+        """Let the leader connect to the other side."""
+        request = Request("POST", f"{self._path(name)}/test", Effect.KEYED, wait_ms=_WAIT_MS)
+        return wire.decode(await self._call(request), TargetResult)
+
+    async def remove(self, name: str) -> None:
+        """Remove a connector with its progress."""
+        await self._call(Request("DELETE", self._path(name), Effect.ONCE, wait_ms=_WAIT_MS))
+
+    def _path(self, name: str) -> str:
+        return f"/{self._kind}s/{quote(name, safe='')}"
+
+    async def _call(self, request: Request) -> bytes:
+        try:
+            return (await self._transport.call(request)).body
+        except NotFound as error:
+            if error.detail.startswith("nothing is at"):  # the node runs a release without these routes
+                check_level(0)
+            raise

@@ -1,0 +1,129 @@
+"""Runs one input or output on the leader, and restarts it after an error."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import count
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from shoal.alarms.notify.sending import reason_for
+from shoal.alarms.notify.targets import hide_secrets, lacks_secrets
+from shoal.base.backoff import backoff
+from shoal.connectors.connector import Connector, ConnectorContext, ConnectorError
+from shoal.connectors.definitions import Definition, InputDefinition
+from shoal.connectors.views import Counts, Input, Output, Refusal, Status
+from shoal.errors import ShoalError, Unavailable
+
+CONTACT_S: Final = 10.0
+"""How long a test or a removal waits for the other side."""
+STATUS_S: Final = 2.0
+RETRY_FIRST_S: Final = 1.0
+RETRY_LONGEST_S: Final = 30.0
+NOT_RESTORED: Final = "backups omit the credentials: set it again with the full URL"
+
+_log = logging.getLogger("shoal.connectors")
+
+
+def create(definition: Definition, context: ConnectorContext) -> Connector:
+    """Create the connector for a definition, and import its code. Raises InvalidRequest."""
+    if isinstance(definition, InputDefinition):
+        from shoal.connectors.mqtt.input import MqttInput
+
+        return MqttInput(definition, context)
+    from shoal.connectors.outputs import engine
+
+    return engine.Output(definition, context)
+
+
+class RunningConnector:
+    """A connector with its task. Its definition is fixed: changing the definition creates a new instance."""
+
+    def __init__(self, definition: Definition, context: ConnectorContext) -> None:
+        self.definition = definition
+        self.activity = context.activity
+        self._context = context
+        self._created: Connector | None = None
+        self._counts = Counts()
+        self._task: asyncio.Task[None] | None = None
+
+    def connector(self) -> Connector:
+        """The connector, which is created at the first call. Raises InvalidRequest."""
+        if self._created is None:
+            self._created = create(self.definition, self._context)
+        return self._created
+
+    def start(self) -> None:
+        """Start to transfer. A connector whose credentials were not restored only reports that."""
+        if lacks_secrets(self.definition.url):
+            self.activity.failed(NOT_RESTORED)
+        else:
+            self._task = asyncio.create_task(self._run_repeatedly())
+
+    async def stop(self) -> None:
+        """Stop transferring, and wait until the task has ended."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    async def test(self) -> str | None:
+        """Contact the other side. Return why that failed, or None."""
+        if lacks_secrets(self.definition.url):
+            return NOT_RESTORED
+        return await self._contact(lambda: self.connector().test())
+
+    async def remove(self) -> None:
+        """Release what the stopped connector holds. If the other side fails, that is logged. Raises Unavailable."""
+        if (reason := await self._contact(lambda: self.connector().remove())) is not None:
+            _log.warning("%s could not clean up at the other side: %s", self.activity.label, reason)
+
+    async def status(self) -> Status:
+        """The connector's state. While the store cannot be read, the counts are the last known ones."""
+        if self._created is not None or lacks_secrets(self.definition.url):
+            with suppress(ShoalError, TimeoutError):
+                async with asyncio.timeout(STATUS_S):
+                    self._counts = await self.connector().status()
+        safe = self.activity.safe
+        refusals = [Refusal(each.subject, safe(each.reason)) for each in self._counts.refusals]
+        return self.activity.status(replace(self._counts, refusals=refusals))
+
+    async def view(self) -> Input | Output:
+        """The connector as clients see it."""
+        fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
+        view = Input if isinstance(self.definition, InputDefinition) else Output
+        return view(name=self._context.name, status=await self.status(), **fields)
+
+    async def _run_repeatedly(self) -> None:
+        for attempt in count(1):
+            try:
+                await self.connector().run()
+            except Exception as error:  # noqa: BLE001 - reported; one connector must not stop the others
+                self.activity.failed(self._explain(error))
+            await asyncio.sleep(backoff(attempt, RETRY_FIRST_S, RETRY_LONGEST_S))
+
+    async def _contact(self, action: Callable[[], Awaitable[None]]) -> str | None:
+        try:
+            async with asyncio.timeout(CONTACT_S):
+                await action()
+        except Unavailable:  # this node's own trouble, so the client should retry
+            raise
+        except Exception as error:  # noqa: BLE001 - reported; a library's message could contain a secret
+            return self._explain(error)
+        return None
+
+    def _explain(self, error: BaseException) -> str:
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        if isinstance(error, ConnectorError | ShoalError):
+            return self.activity.safe(str(error))
+        reason = reason_for(error)
+        if not isinstance(error, OSError) and reason != self.activity.error:
+            # Log only the frames, because the message could contain a secret.
+            frames = "".join(traceback.format_tb(error.__traceback__))
+            _log.error("%s raised %s:\n%s", self.activity.label, type(error).__name__, frames)
+        return reason

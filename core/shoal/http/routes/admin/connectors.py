@@ -1,0 +1,95 @@
+"""The routes of inputs and outputs. The leader handles them all, because only the leader runs connectors."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+from aiohttp import web
+
+from shoal.alarms.notify.targets import hide_secrets
+from shoal.alarms.views import TargetResult
+from shoal.connectors.definitions import DEFINITIONS, InputDefinition, Kind, OutputDefinition, check_level
+from shoal.connectors.store_connectors import StoreConnectors
+from shoal.connectors.views import Input, InputList, Output, OutputList
+from shoal.errors import InvalidRequest, NotFound
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Body, Response, Route
+
+
+class InputBody(InputDefinition, frozen=True):
+    """The definition of an input. `name` and `status` are ignored, so that the response to a GET can be sent back."""
+
+    name: str = ""
+    status: dict[str, Any] = {}  # noqa: RUF012 - msgspec copies the default
+
+
+class OutputBody(OutputDefinition, frozen=True):
+    """The definition of an output. `name` and `status` are ignored, so that the response to a GET can be sent back."""
+
+    name: str = ""
+    status: dict[str, Any] = {}  # noqa: RUF012 - msgspec copies the default
+
+
+async def _connectors(call: Call) -> StoreConnectors:
+    if call.context.connectors is None:
+        raise NotFound("this server has no inputs or outputs: only shoald runs them")
+    await call.store.read_barrier(None)  # a partitioned leader must not report stale state
+    return await call.context.connectors.of(call.store_name)
+
+
+def _explain_refusal(call: Call, _body: bytes) -> None:
+    """Name the remedy, because a leader on an older release would only report an unknown path."""
+    check_level(call.context.node.feature_level.status().confirmed)
+
+
+def _routes(kind: Kind, body: type, view: type, views: type) -> tuple[Route[Any], ...]:
+    async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Respond with each definition and its current state."""
+        connectors = await _connectors(call)
+        return call.respond_with_data(views(await connectors.list(kind)))
+
+    async def put(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Save the definition and start it, even if the other side cannot be reached now."""
+        given: object = await call.decoded(body, call.context.limits)
+        fields = {name: getattr(given, name) for name in DEFINITIONS[kind].__struct_fields__}
+        connectors = await _connectors(call)
+        return call.respond(await connectors.set(kind, call.ids["name"], DEFINITIONS[kind](**fields)))
+
+    async def show(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Respond with the definition and its current state."""
+        connectors = await _connectors(call)
+        return call.respond_with_data(await connectors.get(kind, call.ids["name"]).view())
+
+    async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Delete the definition and its progress. Events that were already transferred remain."""
+        connectors = await _connectors(call)
+        await connectors.remove(kind, call.ids["name"])
+        return web.Response(status=204)
+
+    async def test(call: Call, query: NoQuery) -> web.StreamResponse:
+        """Connect to the other side and log in, without transferring anything."""
+        if await call.body():
+            raise InvalidRequest("a test request must not have a body", pointer="")
+        running = (await _connectors(call)).get(kind, call.ids["name"])
+        return call.respond(TargetResult(hide_secrets(running.definition.url), await running.test()))
+
+    route = partial(
+        Route, problems=(NotFound,), all_streams=True, by_leader=True, explain_refusal=_explain_refusal
+    )
+    one, shown = f"/{kind}s/{{name}}", {200: Response(f"The {kind}", view)}
+    listed, tested = {200: Response(f"The {kind}s", views)}, {200: Response("The result", TargetResult)}
+    return (
+        route("GET", f"/{kind}s", listing, NoQuery, "read", f"List {kind}s", listed),
+        route("PUT", one, put, NoQuery, "admin", f"Create or replace an {kind}", shown, Body(body)),
+        route("GET", one, show, NoQuery, "read", f"Get an {kind}", shown),
+        route("DELETE", one, remove, NoQuery, "admin", f"Delete an {kind}", {204: Response("It is deleted")}),
+        route("POST", f"{one}/test", test, NoQuery, "admin", f"Test the connection of an {kind}", tested),
+    )
+
+
+ROUTES: Final = (
+    *_routes("input", InputBody, Input, InputList),
+    *_routes("output", OutputBody, Output, OutputList),
+)

@@ -1,0 +1,218 @@
+"""`shoal input` and `shoal output`: store what other systems send, and send events to other systems."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+import msgspec
+
+from shoal.connectors.definitions import DEFINITIONS, Kind
+from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.terminal.exits import ERROR, one_line
+from shoal_host.terminal.output import note, print_json, print_table
+
+if TYPE_CHECKING:
+    from shoal.client.connectors import RemoteConnectors
+    from shoal.connectors.views import Input, Output
+
+T = TypeVar("T")
+
+URL_VARIABLE: Final = "SHOAL_CONNECTOR_URL"
+_COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "lost")}
+
+_name = click.argument("name", metavar="NAME", type=NAME)
+_address = click.argument("address", metavar="[URL]", required=False, envvar=URL_VARIABLE)
+
+
+@click.group("input")
+def input_() -> None:
+    """Store the messages of an MQTT broker as events."""
+
+
+@click.group()
+def output() -> None:
+    """Send events to PostgreSQL, InfluxDB, MQTT or another shoal."""
+
+
+@input_.command(
+    "set",
+    epilog="""\b
+Examples:
+  shoal input set home mqtt://broker.local --topic 'zigbee2mqtt/+'
+  shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' \\
+    --time-field Time --time-zone Europe/Berlin
+""",
+)
+@_name
+@_address
+@click.option(
+    "--topic",
+    "topics",
+    metavar="FILTER",
+    multiple=True,
+    required=True,
+    help="Topic to store, with + and # as wildcards; may be repeated.",
+)
+@click.option("--exclude", metavar="FILTER", multiple=True, help="Topic to leave out; may be repeated.")
+@click.option(
+    "--stream-id",
+    "stream_template",
+    metavar="TEMPLATE",
+    help="Stream id, with {name}, {topic}, and {1}, {2}... for the topic's levels. Default: {name}/{topic}.",
+)
+@click.option(
+    "--event-type",
+    "type_template",
+    metavar="TEMPLATE",
+    help="Event type, as for --stream-id. Default: message.",
+)
+@click.option("--time-field", metavar="FIELD", help="Field that holds the event's time, such as params.ts.")
+@click.option("--time-zone", metavar="ZONE", help="Zone of times that have none: Europe/Berlin or +01:00.")
+@click.option("--max-message-bytes", type=int, help="Count larger messages as lost. Default: 262144.")
+@target_options
+def set_input(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
+    """Create or replace the input NAME.
+
+    URL is `mqtt(s)://USER:PASSWORD@HOST:PORT`. To keep a password out of `ps` and the shell's history, leave URL out
+    and set SHOAL_CONNECTOR_URL. If the broker cannot be reached, the command warns, and the node keeps trying.
+    """
+    _set("input", target, name, {"url": address, **options}, as_json=as_json)
+
+
+@output.command(
+    "set",
+    epilog="""\b
+Examples:
+  shoal output set central postgresql://shoal@db.local/home --stream 'home/*'
+  shoal output set live mqtt://broker.local --from now
+""",
+)
+@_name
+@_address
+@click.option(
+    "--stream", "stream_pattern", type=NAME, help="Send only this stream, or a pattern with * and ?."
+)
+@click.option(
+    "--from", "start", type=click.Choice(["beginning", "now"]), help="Where to start. Default: beginning."
+)
+@click.option("--prefix", help="For another shoal: put this text before each stream id.")
+@click.option("--table", help="For PostgreSQL: the table. Default: shoal_events.")
+@target_options
+def set_output(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
+    """Create or replace the output NAME.
+
+    URL is `postgresql://USER:PASSWORD@HOST/DATABASE`, `shoal+http(s)://TOKEN@HOST:PORT`,
+    `influxdb(s)://USER:PASSWORD@HOST/DATABASE`, `influxdb(s)://TOKEN@HOST?org=ORG&bucket=BUCKET`, or
+    `mqtt(s)://USER:PASSWORD@HOST/TOPIC`.
+
+    To keep a secret out of `ps` and the shell's history, leave URL out and set SHOAL_CONNECTOR_URL. If the target
+    cannot be reached, the command warns, and the node keeps trying.
+    """
+    _set("output", target, name, {"url": address, **options}, as_json=as_json)
+
+
+def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_json: bool) -> None:
+    if "://" in name:
+        raise click.UsageError(f"give a name before the URL: shoal {kind} set NAME URL")
+    if not fields["url"]:
+        raise click.UsageError(f"give the URL after the name, or in {URL_VARIABLE}")
+    try:
+        given = {field: value for field, value in fields.items() if value is not None}
+        definition = msgspec.convert(given, DEFINITIONS[kind])
+    except msgspec.ValidationError as error:
+        problem, field = re.split(r" - at `\$\.|[`\[][^ ]*$", str(error))[:2]
+        options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
+        raise click.BadParameter(problem, param_hint=options.get(field, "URL")) from error
+    made = _use(kind, target, lambda connectors: connectors.set(name, definition))
+    if as_json:
+        print_json(made)
+    else:
+        click.echo(one_line(f"{name}: {_describe(made)}"))
+    if (failure := _use(kind, target, lambda connectors: connectors.test(name)).error) is not None:
+        note(one_line(f"warning: {name} is saved and keeps trying, but does not work yet: {failure}"))
+
+
+def _describe(shown: Input | Output) -> str:
+    if hasattr(shown, "topics"):
+        return f"{' '.join(shown.topics)} from {shown.url}"
+    return f"{shown.stream_pattern or 'all streams'} to {shown.url}"
+
+
+def _use(kind: Kind, target: Target, use: Callable[[RemoteConnectors[Any]], Awaitable[T]]) -> T:
+    return with_store(target, lambda store: use(getattr(store, f"{kind}s")))
+
+
+def _print_list(kind: Kind, found: list[Input | Output]) -> None:
+    rows = [
+        (
+            each.name,
+            each.status.state,
+            f"{each.status.rate_per_s:g}",
+            *(getattr(each.status, count) for count in _COUNTS[kind]),
+            _to_second(each.status.last_success_at),
+            _describe(each),
+        )
+        for each in found
+    ]
+    print_table(("name", "state", "events/s", *_COUNTS[kind], "last success", "transfers"), rows)
+    for each in found:
+        status = each.status
+        if status.last_error is not None:
+            what = (
+                "is failing"
+                if status.state == "failing"
+                else f"last failed at {_to_second(status.last_error_at)}"
+            )
+            note(one_line(f"{each.name} {what}: {status.last_error}"))
+        for refusal in status.refusals:
+            what = "could not store" if kind == "input" else "parked"
+            note(one_line(f"{each.name} {what} {refusal.subject}: {refusal.reason}"))
+
+
+def _to_second(time: str | None) -> str:
+    return "never" if time is None else f"{time[:19]}Z"
+
+
+def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
+    def command(
+        name: str, summary: str, arguments: str = ""
+    ) -> Callable[[Callable[..., None]], click.Command]:
+        return group.command(name, help=summary, epilog=f"\b\nExample:\n  shoal {kind} {name}{arguments}\n")
+
+    @command("list", f"List the store's {kind}s with their state and errors.")
+    @target_options
+    def list_(target: Target, *, as_json: bool) -> None:
+        found = _use(kind, target, lambda connectors: connectors.list())
+        if as_json:
+            print_json(found)
+        else:
+            _print_list(kind, getattr(found, f"{kind}s"))
+
+    @command("test", f"Check the connection of the {kind} NAME.\n\nThe exit code is 1 if it fails.", example)
+    @_name
+    @target_options
+    def test(target: Target, name: str, *, as_json: bool) -> None:
+        result = _use(kind, target, lambda connectors: connectors.test(name))
+        if as_json:
+            print_json(result)
+        else:
+            click.echo(one_line(f"{result.target}: {result.error or 'ok'}"))
+        if result.error is not None:
+            click.get_current_context().exit(ERROR)
+
+    @command("remove", f"Remove the {kind} NAME. Transferred events remain.", example)
+    @_name
+    @target_options
+    def remove(target: Target, name: str, *, as_json: bool) -> None:
+        _use(kind, target, lambda connectors: connectors.remove(name))
+        if as_json:
+            print_json({"name": name, "removed": True})
+        else:
+            click.echo(f"removed {one_line(name)}")
+
+
+_add_shared_commands(input_, "input", " home")
+_add_shared_commands(output, "output", " central")
