@@ -15,7 +15,8 @@ from shoal.alarms.fields import FieldCache
 from shoal.alarms.rules import AwayCondition, DiskCondition, LagCondition
 from shoal.alarms.state import AlarmState
 from shoal.base.clock import Clock
-from shoal.errors import NotFound
+from shoal.errors import InvalidRequest, NotFound
+from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.store.local import LocalStore
 
 C = TypeVar("C")
@@ -122,13 +123,16 @@ class DiskProbe(Probe[DiskCondition]):
 
 
 class LagProbe(Probe[LagCondition]):
-    """Checks how far a subscription is behind."""
+    """Checks how far a subscription is behind. If there is none of that name, it checks the output of that name."""
 
     async def poll(self) -> None:
         name = self._condition.subscription
+        subscriptions = self._store.subscriptions
         try:
-            stats = await self._store.subscriptions.stats(name)
-        except NotFound:
+            stats = await subscriptions.stats(
+                name if await subscriptions.exists(name) else OUTPUT_PREFIX + name
+            )
+        except (NotFound, InvalidRequest):  # the name with the prefix may be too long
             self.warning = f"there is no subscription {short(name)}"
             self._observe_now(name, "does not exist as a subscription", holds=True)
         else:

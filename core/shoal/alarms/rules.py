@@ -80,7 +80,7 @@ class DiskCondition(_Condition, frozen=True, tag="disk"):
 
 
 class LagCondition(_Condition, frozen=True, tag="lag"):
-    """A subscription is more than `above` events behind, or does not exist."""
+    """A subscription or an output is more than `above` events behind, or does not exist."""
 
     subscription: str
     above: Annotated[int, Meta(ge=0, le=MAX_VERSION)]

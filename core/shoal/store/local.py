@@ -14,6 +14,7 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.causation import LocalCausation
+from shoal.store.streams.copies import LocalCopies
 from shoal.store.streams.scans import LocalScans
 from shoal.store.streams.snapshots import LocalSnapshots
 from shoal.store.streams.stream_reads import read_payloads
@@ -36,11 +37,13 @@ class LocalStore:
         self.streams = LocalStreams(context)
         self.snapshots = LocalSnapshots(context)
         self.subscriptions = LocalSubscriptions(context, self.streams)
+        self.output_progress = self.subscriptions.outputs
         self.corrections = LocalCorrections(context)
         self.scans = LocalScans(context)
         self.causation = LocalCausation(context)
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)
+        self.copies = LocalCopies(context, self.documents)
         self.require_history = context.require_history
         self.require_reached = context.require_reached
         self.wait_for = context.wait_for
@@ -55,6 +58,11 @@ class LocalStore:
     def deletes(self) -> int:
         """A counter that increases whenever a stream is deleted or its oldest events are removed."""
         return self._context.memory.deletes
+
+    @property
+    def feature_level(self) -> int:
+        """The feature level that applies to commands proposed now."""
+        return self._context.leadership.feature_level
 
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""

@@ -52,8 +52,11 @@ class Target(Protocol):
     `OSError` and `TimeoutError` count as `Outage`. A target that has failed is closed and never used again.
     """
 
-    async def connect(self) -> None:
-        """Connect, and check the credentials and the setup without storing an event. Raises Outage, WrongSetup."""
+    async def connect(self) -> str | None:
+        """Connect, and check the credentials and the setup without storing an event. Raises Outage, WrongSetup.
+
+        May return an id that changes whenever the target may have lost events. The output then sends everything again.
+        """
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
         """Deliver events in position order. Some may have been sent before. Raises Outage, WrongSetup, Refused.
@@ -69,7 +72,9 @@ def create_target(url: str, origin: Origin) -> Target:
     """Return the target for a URL, not yet connected. Raises ValueError, whose message never quotes the URL."""
     module = _MODULES.get(url.partition("://")[0])
     if module is None:
-        raise ValueError(f"the URL of an output must begin with one of {', '.join(_MODULES)}, followed by ://")
+        raise ValueError(
+            f"the URL of an output must begin with one of {', '.join(_MODULES)}, followed by ://"
+        )
     # Imported late, so that a node loads only the libraries of the targets that it uses.
     target: Target = import_module(f"{__package__}.{module}").create(url, origin)
     return target

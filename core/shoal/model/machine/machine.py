@@ -284,6 +284,8 @@ def _append(
             _check_version(write, head)
     if command.condition is not None:
         _check_condition(view, command.condition)
+    if isinstance(command, AppendSkipping):  # the copies from another store may alternate between streams
+        heads = [*heads_in_turn(writes, heads)]
     decision = _record(state, writes, heads, next_epoch_us(state, clock_us), reading_us)
     if writes is not command.writes and isinstance(decision.result, AppendedMany):
         decision = Decision(decision.change, with_skipped(decision.result, command.writes, writes))

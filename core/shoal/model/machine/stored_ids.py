@@ -22,6 +22,7 @@ from shoal.model.rows import (
     TAGS,
     VERSION,
 )
+from shoal.model.time.timestamps import happened
 
 encode_tags = msgspec.json.encode
 decode_tags = msgspec.json.Decoder(list[str]).decode
@@ -34,7 +35,7 @@ class StoredId(msgspec.Struct, frozen=True, gc=False):
 
     The digest `rounded` treats numbers as doubles, `exact` uses all their digits, and `stored` covers the raw bytes.
     For an event that retention or scavenging removed, only `stored` is set. For an event of a deleted stream, none is
-    set.
+    set. `occurred_us` and `happened_us` are the sender's time and the time that users see.
     """
 
     version: int
@@ -42,6 +43,8 @@ class StoredId(msgspec.Struct, frozen=True, gc=False):
     rounded: bytes = b""
     exact: bytes = b""
     stored: bytes = b""
+    occurred_us: int | None = None
+    happened_us: int | None = None
 
 
 StoredIds = list[StoredId | None]
@@ -80,6 +83,8 @@ def stored_id_of(row: Sequence[Any]) -> StoredId:
         content_digest(*content, exact=False),
         content_digest(*content, exact=True),
         stored_digest((row[EVENT_TYPE], *row[DATA:CLOCK_US], row[OCCURRED_US])),
+        row[OCCURRED_US],
+        happened(row),
     )
 
 

@@ -25,6 +25,10 @@ from shoal.types import Beginning, Subscription, SubscriptionOptions
 
 HOLD_MS: Final = 30 * 86_400_000
 """The default time for which a subscription protects its unacknowledged events from removal."""
+OUTPUT_PREFIX: Final = "$output:"
+"""The progress of an output is a subscription whose name is this prefix and the output's name."""
+OUTPUT_OPTIONS: Final = SubscriptionOptions(max_in_flight=0)
+"""Marks the subscription of an output. Clients can use any name, but cannot set this value."""
 
 
 class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -59,6 +63,11 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
             self.checkpoint,
             self.created_us,
         )
+
+
+def output_of(state: SubscriptionState) -> str | None:
+    """Return the name of the output whose progress this subscription is, or None for a client's subscription."""
+    return None if state.options.max_in_flight else state.name.removeprefix(OUTPUT_PREFIX)
 
 
 class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):

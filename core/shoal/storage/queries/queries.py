@@ -474,6 +474,16 @@ def parked_count(connection: apsw.Connection, name: str) -> int:
     return int(count)
 
 
+def parked_below(connection: apsw.Connection, name: str, stream_id: str, end: int) -> int:
+    """How many of a stream's versions below `end` a subscription has parked."""
+    (count,) = connection.execute(
+        "SELECT count(*) FROM parked p INDEXED BY parked_by_stream JOIN event e ON e.position = p.position "
+        "WHERE p.subscription = ? AND p.stream = ? AND e.version < ?",
+        (name, stream_id, end),
+    ).fetchone() or (0,)
+    return int(count)
+
+
 def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
     """Map each stream to the number of its events that subscription `name` has parked."""
     return Counter(

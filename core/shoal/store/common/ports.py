@@ -241,6 +241,11 @@ class Queries(Protocol):
     def head(self, connection: Any, stream_id: str) -> Head | None:
         """Return the head of a stream, or None if the stream never existed."""
 
+    def stored_ids(
+        self, connection: Any, stream_id: str, event_ids: Sequence[bytes | str]
+    ) -> dict[bytes | str, StoredId]:
+        """Look up event ids in a stream, including the ids of removed events."""
+
     def stream_rows(self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds) -> list[Row]:
         """Return a stream's events with versions `low` to `high`, in the direction and size limits of `bounds`."""
 
@@ -373,6 +378,9 @@ class Queries(Protocol):
 
     def parked_count(self, connection: Any, name: str) -> int:
         """Return the number of events that a subscription has parked."""
+
+    def parked_below(self, connection: Any, name: str, stream_id: str, end: int) -> int:
+        """Return how many of a stream's versions below `end` a subscription has parked."""
 
     def parked_streams(self, connection: Any, name: str) -> dict[str, int]:
         """Map each stream id to the number of its events that the subscription has parked."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -12,9 +13,9 @@ from shoal.model.delivery.selectors import Selector, compile_selector
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.model.machine.removed_positions import Removed, together
-from shoal.model.machine.subscriptions import SubscriptionState, hold_ms, holds
+from shoal.model.machine.subscriptions import SubscriptionState, hold_ms, holds, output_of
 from shoal.store.pipeline.context import StoreContext
-from shoal.types import ANY_VERSION
+from shoal.types import ANY_VERSION, Event
 
 SCAN_LIMIT: Final = 20_000
 """How many events of a stream one query reads. Appends continue between the queries."""
@@ -24,17 +25,21 @@ LOST: Final = "unsettled-events-removed"
 RECORDED_AT_ONCE: Final = 1_000
 """The maximum number of events that one command appends to the `LOSSES` stream."""
 
+_log = logging.getLogger("shoal.store")
+
 
 class Backlog(NamedTuple):
     """The events of a stream that a subscription has yet to process.
 
     `first` is the version of the first such event. `held` is the first version that the subscription still protects
-    from removal, since that protection is limited in time.
+    from removal, since that protection is limited in time. `parked` counts an output's earlier events that its target
+    refused, and that are about to be removed too.
     """
 
     subscription: str
     first: int
     held: int
+    parked: int = 0
 
 
 def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | None:
@@ -50,11 +55,15 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
     return None if holds(state, now_us) else now_us
 
 
-async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) -> list[Backlog]:
+async def backlogs(
+    context: StoreContext, stream_id: str, first: int, end: int, *, only_outputs: bool = False
+) -> list[Backlog]:
     """Return a `Backlog` for each subscription that may still need any of the versions `first` to `end - 1`."""
     found: list[Backlog] = []
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
+        if only_outputs and not output_of(each):
+            continue
         selector = compile_selector(each.definition)
         if not selects_stream(selector, stream_id):
             continue
@@ -73,6 +82,17 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
             held = max(begin, old.end)
         found.append(Backlog(each.name, begin, held))
     return found
+
+
+async def with_parked(
+    context: StoreContext, stream_id: str, lost: Sequence[Backlog], end: int
+) -> list[Backlog]:
+    """Add to `lost` the versions below `end` that outputs have parked, because these were not delivered either."""
+    found = {each.subscription: each for each in lost}
+    for name in [name for name, state in context.memory.subscriptions.items() if output_of(state)]:
+        if parked := await context.read_applied(context.queries.parked_below, name, stream_id, end):
+            found[name] = found.get(name, Backlog(name, end, end))._replace(parked=parked)
+    return [*found.values()]
 
 
 async def _names(context: StoreContext, stream_id: str, first: int, end: int) -> Removed:
@@ -119,6 +139,21 @@ async def record_losses(context: StoreContext, stream_id: str, lost: Sequence[Ba
         ]
         command = Append(context.name, [Write(LOSSES, ANY_VERSION, events)])
         await context.submit(command, LOSSES, 200 * len(events))
+    for each in lost:
+        state = context.memory.subscriptions.get(each.subscription)
+        if state is not None and (output := output_of(state)):
+            count = end - each.first + each.parked
+            _log.warning(
+                "output %r loses %d unsent events, which are removed from %r", output, count, stream_id
+            )
+
+
+def lost_events(record: Event, subscription: str) -> int:
+    """Return how many events a subscription has lost according to an event of the `LOSSES` stream."""
+    loss = record.data
+    if record.event_type != LOST or loss["subscription"] != subscription:
+        return 0
+    return int(loss["last_version"] + 1 - loss["first_version"] + loss.get("parked", 0))
 
 
 def _loss(stream_id: str, lost: Backlog, end: int) -> bytes:
@@ -129,4 +164,5 @@ def _loss(stream_id: str, lost: Backlog, end: int) -> bytes:
             "first_version": lost.first,
             "last_version": end - 1,
         }
+        | ({"parked": lost.parked} if lost.parked else {})
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Sequence
 from functools import partial
@@ -16,6 +17,7 @@ from shoal.errors import (
     InvalidRequest,
     NotFound,
     ShoalError,
+    Unavailable,
 )
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine import payload
@@ -23,6 +25,7 @@ from shoal.model.machine.commands import Append, DeleteStream, Write, append_com
 from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
 from shoal.model.machine.retention_policies import archives_of, check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
+from shoal.model.machine.subscriptions import output_of
 from shoal.model.reads.query import (
     check_condition,
     check_filter,
@@ -52,7 +55,7 @@ from shoal.store.streams.removals import (
     end_of_removal,
     require_cover,
 )
-from shoal.store.streams.retention_holds import backlogs
+from shoal.store.streams.retention_holds import backlogs, record_losses, with_parked
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -72,6 +75,8 @@ from shoal.types import (
 )
 
 EVENT_OVERHEAD = 128
+
+_log = logging.getLogger("shoal.store")
 
 
 class LocalStreams(InProcessStreams):
@@ -189,8 +194,22 @@ class LocalStreams(InProcessStreams):
         payload.check_writable_stream_id(stream_id, self._context.limits)
         expected_version = plain_version(expected_version)
         check_expected_version(expected_version)
-        command = DeleteStream(self._context.name, stream_id, expected_version, hard)
-        await self._context.submit(command, stream_id, EVENT_OVERHEAD)
+        context = self._context
+        lost, end = [], 0
+        if any(map(output_of, context.memory.subscriptions.values())):
+            await context.read_barrier(None)
+            if (head := await stream_reads.find_head(context, stream_id)) is not None and head.live:
+                end = head.version + 1
+                unsent = await backlogs(context, stream_id, head.visible_from, end, only_outputs=True)
+                lost = await with_parked(context, stream_id, unsent, end)
+        await context.submit(
+            DeleteStream(context.name, stream_id, expected_version, hard), stream_id, EVENT_OVERHEAD
+        )
+        # The loss is recorded afterwards, because the delete may be refused. A failure must not hide the delete.
+        try:
+            await record_losses(context, stream_id, lost, end)
+        except Unavailable as error:
+            _log.warning("outputs lost unsent events of %r, which could not be counted: %s", stream_id, error)
 
     async def scavenge(
         self,
@@ -411,6 +430,19 @@ class LocalStreams(InProcessStreams):
             lambda connection: [row for each in event_ids for row in find(connection, pack(each), None)]
         )
         return [Event.of_row(row) for row in rows]
+
+    async def versions_of(self, writes: Sequence[Write]) -> list[tuple[str, bytes | str, int]]:
+        """Return the stream, id and version of each of these events that this node has stored, even if removed."""
+        find = self._context.queries.stored_ids
+        return await self._context.read_applied(
+            lambda connection: [
+                (write.stream_id, event_id, stored.version)
+                for write in writes
+                for event_id, stored in find(
+                    connection, write.stream_id, [event.event_id for event in write.events]
+                ).items()
+            ]
+        )
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
         """Await the read barrier once, so that all pages can then be read with `local` consistency."""

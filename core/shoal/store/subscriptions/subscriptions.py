@@ -39,6 +39,7 @@ from shoal.model.machine.subscriptions import (
     SubscriptionDeleted,
     SubscriptionResult,
     SubscriptionState,
+    output_of,
     subscription_not_found,
 )
 from shoal.model.rows import Row
@@ -54,6 +55,7 @@ from shoal.store.subscriptions.ack_writer import POSITION_BYTES
 from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import Extensions
+from shoal.store.subscriptions.output_progress import OutputProgress
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
     DEFAULT_COUNT,
@@ -95,6 +97,7 @@ class LocalSubscriptions(Subscriptions):
         self._context = context
         self._streams = streams
         self._wakeups = WakeupIndex()
+        self.outputs = OutputProgress(context, self._wakeups)
         self._extensions = Extensions(context.now_ms)
         self._dispatchers: dict[str, Dispatcher] = {}
         self._counts: dict[str, tuple[int, int]] = {}
@@ -131,6 +134,7 @@ class LocalSubscriptions(Subscriptions):
                 dispatcher.end()
             return
         self._extensions.changed(change)
+        self.outputs.changed(change)
         if change.state.name in self._dispatchers:
             self._dispatchers[change.state.name].changed(change)
 
@@ -170,6 +174,8 @@ class LocalSubscriptions(Subscriptions):
         options = make_options(given)
         names = [*given, *(["start_from"] if fields.get("start_from") is not None else [])]
         subscriptions = context.memory.subscriptions
+        if name in subscriptions:
+            _refuse_output(subscriptions[name])
         if name not in subscriptions and len(subscriptions) >= context.limits.subscriptions:
             raise InvalidRequest(
                 f"the store has {len(subscriptions)} subscriptions, and the limit is {context.limits.subscriptions}; "
@@ -213,7 +219,7 @@ class LocalSubscriptions(Subscriptions):
                 f"{fixed[0]} cannot be changed; create another subscription", pointer=f"/{fixed[0]}"
             )
         options = make_options(fields)
-        created_us = (await self._require_current(name, check)).created_us
+        created_us = _refuse_output(await self._require_current(name, check)).created_us
         result = await self._submit(
             ChangeSubscription(self._context.name, name, options, list(fields), created_us)
         )
@@ -222,7 +228,7 @@ class LocalSubscriptions(Subscriptions):
     async def unsubscribe(self, *key: str, check: Check | None = None) -> None:
         self._check_key(key)
         await self._require_current(key[-1], check)
-        state = self._find(key)
+        state = _refuse_output(self._find(key))
         of_type = state.definition.type if len(key) == 2 else None
         await self._submit(DeleteSubscription(self._context.name, state.name, of_type, state.created_us))
         self._emit(telemetry.SUBSCRIPTION_DELETED, state.name)
@@ -239,14 +245,20 @@ class LocalSubscriptions(Subscriptions):
 
     async def list(self) -> builtins.list[Subscription]:
         found = self._context.memory.subscriptions
-        return [found[name].subscription for name in sorted(found)]
+        return [found[name].subscription for name in self._client_names()]
+
+    def _client_names(self) -> builtins.list[str]:
+        """The sorted names of all subscriptions, except those that hold the progress of outputs."""
+        return sorted(
+            name for name, state in self._context.memory.subscriptions.items() if not output_of(state)
+        )
 
     async def reset(self, name: str, to: Beginning | int, check: Check | None = None) -> Subscription:
         if to not in ("beginning", "end"):
             if type(to) is not int:
                 raise InvalidRequest("`to` must be beginning, end or a position", pointer="/to")
             check_range("to", to, 0, MAX_VERSION)
-        created_us = (await self._require_current(name, check)).created_us
+        created_us = _refuse_output(await self._require_current(name, check)).created_us
         result = await self._submit(ResetSubscription(self._context.name, name, to, created_us))
         return result.state.subscription
 
@@ -466,10 +478,12 @@ class LocalSubscriptions(Subscriptions):
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
 
-    async def _dispatcher(self, name: str) -> Dispatcher:
+    async def _dispatcher(self, name: str, *, delivering: bool = True) -> Dispatcher:
         """The subscription's dispatcher, which is created if necessary. Raises NoLeader on a follower."""
         term = self._led_term()
         state = await self._await_state(name)
+        if delivering:
+            _refuse_output(state)
         dispatcher = self._dispatchers.get(name)
         if dispatcher is not None:
             return dispatcher
@@ -580,7 +594,7 @@ class LocalSubscriptions(Subscriptions):
     async def skip_parked(self, name: str, *, position: int | None = None, check: Check | None = None) -> int:
         after, through = _span(position)
         created_us = (await self._require_current(name, check)).created_us
-        dispatcher = await self._dispatcher(name)
+        dispatcher = await self._dispatcher(name, delivering=False)
         self._require_same(name, created_us)
         return await dispatcher.skip_parked(after, through)
 
@@ -617,7 +631,7 @@ class LocalSubscriptions(Subscriptions):
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
         found = []
-        names = sorted(self._context.memory.subscriptions)
+        names = self._client_names()
         for name in names:
             with suppress(NotFound):  # the subscription was deleted meanwhile
                 found.append(await self._stats(name, len(names)))
@@ -658,6 +672,8 @@ class LocalSubscriptions(Subscriptions):
         """Yield (name, value) pairs for shoal.observe.metrics. Each name has the form `metric:store:subscription`."""
         parked = self._context.parked()
         for name, state in self._context.memory.subscriptions.items():
+            if output_of(state):
+                continue
             dispatcher = self._dispatchers.get(name)
             delivered, redeliveries = self._delivered(name)
             label = f"{self._context.name}:{name}"
@@ -689,6 +705,16 @@ def _not_leading(context: StoreContext) -> NoLeader:
     leader = context.leadership.leader
     where = "there is no leader now" if leader is None else f"the leader is {leader}"
     return NoLeader(f"only the leader delivers events, and {where}", leader=leader)
+
+
+def _refuse_output(state: SubscriptionState) -> SubscriptionState:
+    """Return `state`. Raises InvalidRequest if the subscription belongs to an output."""
+    if (output := output_of(state)) is not None:
+        raise InvalidRequest(
+            f"this subscription holds the progress of the output {output!r}: use `shoal output` to change it",
+            pointer="name",
+        )
+    return state
 
 
 def _check_count(values: Any, pointer: str) -> None:

@@ -368,7 +368,7 @@ def _new_event(sent: SentEvent | SentValue) -> NewEvent:
     if sent.data_base64 is not None:
         if data is not UNSET:
             _refuse_data("an event may have `data` or `data_base64`, not both")
-        data = _from_base64(sent.data_base64)
+        data = from_base64(sent.data_base64)
     elif data is UNSET:
         _refuse_data("an event needs either `data` or `data_base64`")
     elif declared is not None and not isinstance(data, bytes) and check_media_type(declared) is None:
@@ -381,7 +381,8 @@ def _refuse_data(detail: str) -> NoReturn:
     raise InvalidRequest(detail, pointer="/data")
 
 
-def _from_base64(text: str) -> bytes:
+def from_base64(text: str) -> bytes:
+    """Decode a binary payload. Raises InvalidRequest."""
     try:
         return b64decode(text, validate=True)
     except (binascii.Error, ValueError) as error:

@@ -1,0 +1,221 @@
+"""Runs one output: sends the store's events in batches, waits out outages, and parks what the target refuses."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.alarms.notify.sending import reason_for
+from shoal.base.backoff import backoff
+from shoal.connectors.connector import ConnectorContext, ConnectorError
+from shoal.connectors.definitions import OutputDefinition
+from shoal.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup, create_target
+from shoal.connectors.views import Counts, Refusal
+from shoal.errors import InvalidRequest, StreamNotFound
+from shoal.model.encoding.names import check_text, check_writable_stream_id
+from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.store.streams.retention_holds import LOSSES, lost_events
+from shoal.store.subscriptions.output_progress import OutputFeed
+from shoal.types import Event
+
+BATCH_EVENTS: Final = 1_000
+CONNECT_S: Final = 20.0
+SEND_S: Final = 120.0
+LINGER_S: Final = 0.05
+"""The pause after the output has caught up, so that frequent small appends share a batch and a write to the card."""
+FIRST_RETRY_S: Final = 0.1
+OUTAGE_RETRY_S: Final = 10.0
+SETUP_RETRY_S: Final = 30.0
+REFUSALS_SHOWN: Final = 5
+WARN_EVERY_MS: Final = 3_600_000
+
+_log = logging.getLogger("shoal.connectors")
+
+
+class _Saved(msgspec.Struct, frozen=True):
+    """The position `after` which the output begins, the store's head when it was `created`, and its target's id."""
+
+    after: int
+    created: int
+    target_id: str | None = None
+
+
+class Output:
+    """An output on the leader. It implements `Connector`. Its backlog is the store, so it holds one batch at most."""
+
+    def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
+        self._definition = definition
+        self._context = context
+        self._store = store = context.store
+        self._url = _checked_url(definition, context)
+        self._saved = msgspec.json.decode(context.saved, type=_Saved | None)
+        self._initial = _Saved(store.head if definition.start == "now" else 0, store.head)
+        self._prepared = asyncio.Event()
+        self._batch_events = BATCH_EVENTS
+        self._failures = 0
+        self._warn_after_ms = 0
+        self._counting = asyncio.Lock()
+        self._lost = self._lost_version = 0
+
+    async def run(self) -> None:
+        """Send until cancelled. Raises the errors of this node's store, but none of the target."""
+        self._failures = 1
+        while True:
+            await self._prepare()
+            try:
+                async with self._connected() as (target, target_id):
+                    await self._prepare(target_id)
+                    with self._store.output_progress.feed(self._context.name) as feed:
+                        await self._send_all(feed, target)
+            except (Outage, WrongSetup, OSError) as error:
+                self._failures += 1
+                wrong = isinstance(error, WrongSetup)
+                # Servers close idle connections, so the first outage after a success is retried without a report.
+                if wrong or self._failures > 1:
+                    self._context.activity.failed(_reason(error))
+                longest_s, jitter = SETUP_RETRY_S if wrong else OUTAGE_RETRY_S, random.random()  # noqa: S311
+                await asyncio.sleep(backoff(self._failures, FIRST_RETRY_S, longest_s, jitter))
+
+    async def test(self) -> None:
+        """Connect a second time. Raises ConnectorError, OSError."""
+        try:
+            async with self._connected():
+                return
+        except (Outage, WrongSetup) as error:
+            raise ConnectorError(str(error)) from None
+
+    async def status(self) -> Counts:
+        """Count the unsent, the parked and the removed events."""
+        subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
+        if self._saved is None or not await subscriptions.exists(name):
+            # A request that sets the output waits here, so retention spares the events from its response on.
+            await self._prepared.wait()
+        stats = await subscriptions.stats(name)
+        parked = await subscriptions.parked(name, count=REFUSALS_SHOWN) if stats.parked else []
+        safe = self._context.activity.safe
+        refusals = [Refusal(event.event_id, safe(event.reason)) for event in parked]
+        return Counts(
+            lag=stats.lag, parked=stats.parked, lost=await self._count_lost(name), refusals=refusals
+        )
+
+    async def remove(self) -> None:
+        """Delete the progress, so that retention no longer waits for this output."""
+        await self._store.output_progress.remove(self._context.name)
+
+    async def _prepare(self, target_id: str | None = None) -> None:
+        """Create the progress if it is missing. Begin again if the target is not the one that received the events."""
+        context, definition, progress = self._context, self._definition, self._store.output_progress
+        saved = self._saved or self._initial
+        replaced = None not in (target_id, saved.target_id) and target_id != saved.target_id
+        if replaced:
+            _log.warning("output %r sends all again: its target was restored or replaced", context.name)
+        if replaced or self._saved is None:
+            await progress.remove(context.name)
+        if (saved := replace(saved, target_id=target_id or saved.target_id)) != self._saved:
+            await context.save(msgspec.json.encode(saved))
+            self._saved = saved
+        if self._url.startswith("shoal+"):
+            await self._store.copies.expect_echoes(definition.prefix or "")
+        await progress.prepare(context.name, definition.stream_pattern, saved.after)
+        self._prepared.set()
+
+    @asynccontextmanager
+    async def _connected(self) -> AsyncIterator[tuple[Target, str | None]]:
+        target = create_target(self._url, _origin(self._context))
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                target_id = await target.connect()
+            yield target, target_id
+        finally:
+            await target.close()
+
+    async def _send_all(self, feed: OutputFeed, target: Target) -> None:
+        """Send batches until the target fails. Progress is saved while the next batch is being sent."""
+        activity, prefix = self._context.activity, self._definition.prefix
+        while True:
+            rows = await feed.next(self._batch_events)
+            if not rows:
+                await feed.saved()
+                if activity.state != "running":
+                    activity.succeeded()
+                self._failures = 0
+                await asyncio.sleep(LINGER_S)
+                await feed.wait()
+                continue
+            events = [*map(Event.of_row, rows)]
+            if prefix:
+                for event in events:
+                    event.stream_id = prefix + event.stream_id
+            # If this batch fails, a slow link may be the cause, so the next one is smaller.
+            allowed, self._batch_events = self._batch_events, max(1, len(events) // 2)
+            refused = await self._deliver(target, events)
+            self._batch_events, self._failures = min(BATCH_EVENTS, 2 * allowed), 0
+            await feed.finish(rows, refused)
+            activity.succeeded(len(events) - len(refused))
+            self._warn_of(refused)
+
+    async def _deliver(self, target: Target, events: Sequence[Event]) -> Mapping[int, str]:
+        """Send the events, and return the reasons for those that are refused. Halve a batch that is refused whole."""
+        try:
+            async with asyncio.timeout(SEND_S):
+                refused = await target.send(events)
+        except Refused as error:
+            if half := len(events) // 2:
+                first = await self._deliver(target, events[:half])
+                return {**first, **await self._deliver(target, events[half:])}
+            refused = {events[0].position: str(error)}
+        return {position: self._context.activity.safe(reason) for position, reason in refused.items()}
+
+    def _warn_of(self, refused: Mapping[int, str]) -> None:
+        if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
+            self._warn_after_ms = now_ms + WARN_EVERY_MS
+            name, reason = self._context.name, next(iter(refused.values()))
+            _log.warning("output %r parks refused events (see `shoal output parked`): %s", name, reason)
+
+    async def _count_lost(self, subscription: str) -> int:
+        """Add up the store's records of removed events. Each record is read once."""
+        created = (self._saved or self._initial).created
+        async with self._counting:
+            with suppress(StreamNotFound):  # nothing was ever lost
+                while events := await self._store.streams.read(
+                    LOSSES, self._lost_version, BATCH_EVENTS, consistency="local"
+                ):
+                    self._lost += sum(
+                        lost_events(each, subscription) for each in events if each.position > created
+                    )
+                    self._lost_version = events[-1].version + 1
+        return self._lost
+
+
+def _origin(context: ConnectorContext) -> Origin:
+    return Origin(context.name, context.store.name, context.store.history)
+
+
+def _checked_url(definition: OutputDefinition, context: ConnectorContext) -> str:
+    """Check the definition, and return the URL with all options of the target. Raises InvalidRequest."""
+    url, limits = definition.url, context.store.limits
+    if definition.stream_pattern is not None:
+        check_text(definition.stream_pattern, limits.stream_id_bytes, "/stream_pattern")
+    if definition.prefix is not None:
+        check_writable_stream_id(definition.prefix, limits, "/prefix")
+    if definition.table is not None:
+        if not url.startswith("postgres"):
+            raise InvalidRequest("only an output to PostgreSQL has a table", pointer="/table")
+        url += f"{'&' if '?' in url else '?'}table={quote(definition.table, safe='')}"
+    try:
+        create_target(url, _origin(context))
+    except ValueError as error:
+        raise InvalidRequest(str(error), pointer="/url") from None
+    return url
+
+
+def _reason(error: Exception) -> str:
+    return reason_for(error) if isinstance(error, OSError) else str(error)

@@ -1,0 +1,140 @@
+"""The target `shoal+http(s)://TOKEN@HOST:PORT/STORE?ca=FILE`: a store of another shoal."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import re
+import ssl
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import Final
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
+
+import aiohttp
+import msgspec
+
+from shoal.alarms.notify.attempt import verifying_context
+from shoal.client.http_request import HISTORY
+from shoal.client.problems import error_of
+from shoal.connectors.definitions import server_of
+from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
+from shoal.model.event_copies import Received, encode_copies
+from shoal.types import JSON, Event
+
+RESPONSE_BYTES: Final = 4 * 1024 * 1024
+
+_NOT_SHOAL: Final = "the server does not respond like a shoal node: check the scheme, the host and the port"
+
+
+class OtherShoal:
+    """Posts compressed batches to the route `/copies`, which stores each event id once."""
+
+    def __init__(self, url: str, origin: Origin) -> None:
+        server, parts = server_of(url, "output"), urlsplit(url)
+        options = dict(parse_qsl(parts.query, keep_blank_values=True))
+        self._ca_file = options.pop("ca", None)
+        store, token = unquote(parts.path).strip("/") or "main", server.password or server.user
+        if options or not re.fullmatch(r"[\w-][\w.-]*", store):
+            raise ValueError("write shoal+https://TOKEN@HOST:PORT, and optionally /STORE and ?ca=FILE")
+        if self._ca_file is not None and not (self._ca_file and server.tls):
+            raise ValueError("ca= needs shoal+https:// and the path of a certificate file on the node")
+        if not re.fullmatch(r"[!-~]*", token):
+            raise ValueError("the token must be the text that `shoal tokens create` printed")
+        host = f"[{server.host}]" if ":" in server.host else server.host
+        self._url = f"http{'s' * server.tls}://{host}:{server.port}/v1/stores/{quote(store)}/copies"
+        self._headers = {"Content-Type": JSON, "Content-Encoding": "gzip", "Accept-Encoding": "identity"}
+        if token:
+            self._headers["Authorization"] = f"Bearer {token}"
+        self._origin = origin
+        self._session: aiohttp.ClientSession | None = None
+
+    async def connect(self) -> str:
+        """Send an empty batch, and return the history id of the other store."""
+        tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else True
+        self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), auto_decompress=False)
+        try:
+            _, history = await self._post([])
+        except Refused:
+            raise WrongSetup(_NOT_SHOAL) from None
+        if history == self._origin.history:
+            raise WrongSetup("the target is the output's own store: name another node or store")
+        # The other node then refuses our batches if it is restored from a backup.
+        self._headers[HISTORY] = history
+        return history
+
+    def _tls(self) -> ssl.SSLContext:
+        try:
+            return ssl.create_default_context(cafile=self._ca_file) if self._ca_file else verifying_context()
+        except OSError:
+            raise WrongSetup("ca= must name a PEM certificate that every member can read") from None
+
+    async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
+        """Deliver the events, and return those that the other store refuses."""
+        refused, _ = await self._post(events)
+        return {event.position: refused[place] for place, event in enumerate(events) if place in refused}
+
+    async def _post(self, events: Sequence[Event]) -> tuple[dict[int, str], str]:
+        """Return the refused events by their index, and the other store's history id."""
+        if self._session is None:
+            raise RuntimeError("the target is not connected")
+        body = await asyncio.to_thread(lambda: gzip.compress(encode_copies(events), compresslevel=3))
+        try:
+            async with self._session.post(
+                self._url, data=body, headers=self._headers, allow_redirects=False
+            ) as response:
+                raw = b""
+                while len(raw) < RESPONSE_BYTES and (chunk := await response.content.readany()):
+                    raw += chunk
+        except aiohttp.ClientConnectorCertificateError as error:
+            reason = str(getattr(error.certificate_error, "verify_message", "")).rstrip(".")
+            raise WrongSetup(
+                f"the target's certificate is not trusted ({reason}): check the host name and the board's date, or add "
+                "?ca=FILE to the URL for a private authority"
+            ) from None
+        except aiohttp.ClientConnectorError as error:
+            raise error.os_error from None
+        except aiohttp.ClientResponseError:
+            raise WrongSetup(_NOT_SHOAL) from None
+        except aiohttp.ClientError:
+            raise Outage("the target closed the connection: if that persists, check the scheme") from None
+        if response.status != HTTPStatus.OK:
+            raise _failure(response.status, raw, from_shoal=response.content_type.endswith("problem+json"))
+        try:
+            return msgspec.json.decode(raw, type=Received).refused, response.headers[HISTORY]
+        except (ValueError, KeyError):
+            raise WrongSetup(_NOT_SHOAL) from None
+
+    async def close(self) -> None:
+        """Close the connection."""
+        if self._session is not None:
+            await self._session.close()
+
+
+def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
+    """Classify an error response. Only a response about the batch itself may lead to parked events."""
+    error = error_of(status, body)
+    detail = error.detail if from_shoal else f"a server or proxy responded with {status}"
+    if isinstance(error, Unauthorized | Forbidden):
+        return WrongSetup(
+            f"the target refused the token ({detail}): set the output again with a token that may append"
+        )
+    if (
+        status >= HTTPStatus.INTERNAL_SERVER_ERROR
+        or status in {408, 409, 429}
+        or isinstance(error, OtherHistory)
+    ):
+        return Outage(f"the target is unavailable: {detail}")
+    if isinstance(error, InvalidRequest) and (error.pointer.startswith("/") or status == 413):
+        return Refused(detail)
+    if not from_shoal:
+        return WrongSetup(f"{_NOT_SHOAL} (status {status})")
+    if isinstance(error, NotFound) and "store" not in error.facts:
+        return WrongSetup(
+            "the target's release cannot receive outputs: update it, and run `shoal cluster confirm` there"
+        )
+    return WrongSetup(f"change this at the target: {detail}")
+
+
+create = OtherShoal

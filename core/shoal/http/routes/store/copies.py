@@ -1,0 +1,98 @@
+"""The route that receives the events of another store's output."""
+
+from __future__ import annotations
+
+from typing import Any, Final, cast
+
+from aiohttp import web
+from msgspec import UNSET
+
+from shoal.errors import BodyTooLarge, InvalidRequest
+from shoal.http.protocol import bodies
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery
+from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.routes.store.append import from_base64
+from shoal.model.encoding.values import encode_metadata
+from shoal.model.event_copies import CopiedEvent, Copies, Received
+from shoal.model.machine import payload
+from shoal.model.machine.commands import TimedEvent
+from shoal.store.common.checks import check_event_count
+from shoal.store.streams.copies import Copy
+from shoal.types import JSON, Limits, NewEvent
+
+_DEPTH: Final = 3
+"""The number of JSON levels around a payload."""
+
+
+async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Store the events in the order of the list, and skip those whose id their stream already has.
+
+    Outputs of other stores use this route. The body may be compressed with gzip. An event that cannot be stored is
+    named in the response, and does not stop the others.
+    """
+    context = call.context
+    raw = await context.bodies.read_inflated(call.request)
+    copies, invalid = await context.bodies.in_thread(_validate, raw, context.limits, call.access)
+    del raw
+    return call.respond(Received(invalid | await call.store.copies.append(copies)))
+
+
+def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], dict[int, str]]:
+    """Return the valid events, and the reason for each other event. Raises Forbidden, InvalidRequest."""
+    events = bodies.decode(raw, JSON, Copies, bodies.deeper(limits, _DEPTH)).events
+    check_event_count(len(events), limits, "/events")
+    copies: list[Copy] = []
+    invalid: dict[int, str] = {}
+    ids: dict[str, set[str]] = {}
+    for place, sent in enumerate(events):
+        try:
+            if sent.stream_id not in ids:
+                payload.check_writable_stream_id(sent.stream_id, limits)
+                access.check(sent.stream_id)
+                ids[sent.stream_id] = set()
+            if sent.event_id in ids[sent.stream_id]:
+                raise InvalidRequest("the same event_id occurs twice in one request")
+            copies.append(Copy(place, sent.stream_id, _propose(sent, limits)))
+            ids[sent.stream_id].add(sent.event_id)
+        except InvalidRequest as error:
+            invalid[place] = error.detail
+    return copies, invalid
+
+
+def _propose(sent: CopiedEvent, limits: Limits) -> TimedEvent:
+    content_type = metadata = metadata_type = None
+    if sent.data_base64 is not None:
+        binary = NewEvent(
+            sent.event_type, from_base64(sent.data_base64), None, None, None, sent.data_content_type
+        )
+        checked = payload.prepare(binary, limits, b"")
+        data, content_type = checked.data, checked.content_type
+    elif sent.data is UNSET:
+        raise InvalidRequest("an event needs either `data` or `data_base64`")
+    else:
+        data = bytes(sent.data)
+    if sent.metadata_base64 is not None:
+        metadata, metadata_type = encode_metadata(
+            payload.decode_cbor(from_base64(sent.metadata_base64), limits), limits
+        )
+    elif sent.metadata is not UNSET:
+        metadata = bodies.sent_metadata(sent.metadata)
+    content = (sent.event_type, data, content_type, metadata, metadata_type, sent.tags)
+    return cast("TimedEvent", payload.propose(*content, sent.event_id, b"", limits, sent.occurred_at))
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "POST",
+        "/copies",
+        receive,
+        NoQuery,
+        "append",
+        "Receive events from another store's output",
+        {200: Response("All events but the refused ones are stored durably", Received, (JSON,))},
+        Body(Copies, (JSON,)),
+        (BodyTooLarge,),
+    ),
+)

@@ -1,0 +1,61 @@
+"""The messages with which an output sends events to another store."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Sequence
+
+import msgspec
+from msgspec import Raw
+
+from shoal.base.ids import unpack
+from shoal.model.time.timestamps import YEAR_US
+from shoal.types import Event, timestamp
+
+
+class CopiedEvent(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True, gc=False):
+    """An event of another store. Data that is not JSON is in `data_base64`, and CBOR metadata in `metadata_base64`."""
+
+    stream_id: str
+    event_id: str
+    event_type: str
+    occurred_at: int | str
+    tags: list[str] | None = None
+    data: Raw | msgspec.UnsetType = msgspec.UNSET
+    metadata: Raw | msgspec.UnsetType = msgspec.UNSET
+    data_base64: str | None = None
+    data_content_type: str | None = None
+    metadata_base64: str | None = None
+
+
+class Copies(msgspec.Struct, forbid_unknown_fields=True):
+    """Events of another store, in the order in which it stored them."""
+
+    events: list[CopiedEvent]
+
+
+class Received(msgspec.Struct):
+    """The result of sending copies. `refused` maps the index of each event that was not stored to the reason."""
+
+    refused: dict[int, str]
+
+
+def encode_copies(events: Sequence[Event]) -> bytes:
+    """Encode events as `Copies`, without decoding their payloads."""
+    return msgspec.json.encode(Copies([*map(_copy, events)]))
+
+
+def _copy(event: Event) -> CopiedEvent:
+    # A small number would be refused as a time in seconds, so a time near 1970 is sent as text.
+    time = time_us if abs(time_us := event.clock_us) >= YEAR_US else timestamp(time_us)
+    copy = CopiedEvent(event.stream_id, unpack(event.id_raw), event.event_type, time, event.tags or None)
+    if event.content_type is None:
+        copy.data = Raw(event.data_raw)
+    else:
+        copy.data_base64, copy.data_content_type = b64encode(event.data_raw).decode(), event.content_type
+    if event.metadata_raw is not None:
+        if event.metadata_type is None:
+            copy.metadata = Raw(event.metadata_raw)
+        else:
+            copy.metadata_base64 = b64encode(event.metadata_raw).decode()
+    return copy

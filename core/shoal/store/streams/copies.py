@@ -1,0 +1,144 @@
+"""Stores the events that an output of another store sends: once each, and in the order in which they were sent.
+
+An event is *known* if its stream has had its id. An *echo* is an event of this store that has come back under a longer
+stream id, because the outputs on its way added prefixes. Both are skipped, so stores can send to each other.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from itertools import groupby
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from shoal.base.ids import unpack
+from shoal.errors import EventDeleted, EventIdReused, InvalidRequest, StreamTombstoned
+from shoal.model.machine.commands import AppendSkipping, TimedEvent, TimedWrite
+from shoal.model.machine.feature_levels import CONNECTORS
+from shoal.model.machine.sizes import proposed_bytes
+from shoal.model.machine.stored_ids import StoredId, digest_of
+from shoal.store.common.ports import Queries
+from shoal.store.documents import RevisedDocuments, Revision
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.streams.streams import EVENT_OVERHEAD
+from shoal.types import ANY_VERSION
+
+KEPT_PREFIXES: Final = 100
+
+
+class Copy(NamedTuple):
+    """A validated event of another store. `place` is its index in the request."""
+
+    place: int
+    stream_id: str
+    event: TimedEvent
+
+
+class LocalCopies:
+    """Receives the events of other stores."""
+
+    def __init__(self, context: StoreContext, documents: RevisedDocuments) -> None:
+        self._context = context
+        self._documents = documents
+
+    async def expect_echoes(self, prefix: str) -> None:
+        """Record on all members that this store sends its events to another store with `prefix`, which may be empty."""
+        known = await self._prefixes()
+        if prefix not in known.value:
+            await self._documents.save(
+                known, msgspec.json.encode([*known.value, prefix][-KEPT_PREFIXES:]), urgent=True
+            )
+
+    async def _prefixes(self) -> Revision[list[str]]:
+        return await self._documents.load(
+            "output-prefixes", lambda content, _: msgspec.json.decode(content or b"[]", type=list[str])
+        )
+
+    async def append(self, copies: list[Copy]) -> dict[int, str]:
+        """Append the new events atomically. Returns the reason for each refused event, by its `place`."""
+        context = self._context
+        if context.leadership.feature_level < CONNECTORS:
+            raise InvalidRequest(
+                f"receiving from an output needs feature level {CONNECTORS}: run `shoal cluster confirm`",
+                pointer="feature_level",
+            )
+        prefixes = (await self._prefixes()).value
+        refused: dict[int, str] = {}
+        # Most stores send to no other store and get only new events, so they look up ids only after a conflict.
+        if prefixes:
+            copies = await context.read_applied(_new_ones, context.queries, copies, prefixes, refused)
+        while copies:
+            try:
+                await self._submit(copies)
+                break
+            except (EventIdReused, EventDeleted, StreamTombstoned):
+                sent = len(copies)
+                copies = await context.read_applied(_new_ones, context.queries, copies, prefixes, refused)
+                if len(copies) == sent:
+                    raise
+        return refused
+
+    async def _submit(self, copies: Sequence[Copy]) -> None:
+        writes = [
+            TimedWrite(stream_id, ANY_VERSION, [copy.event for copy in run])
+            for stream_id, run in groupby(copies, attrgetter("stream_id"))
+        ]
+        size = sum(proposed_bytes(copy.event) for copy in copies) + EVENT_OVERHEAD * len(copies)
+        await self._context.submit(AppendSkipping(self._context.name, writes), writes[0].stream_id, size)
+
+
+def _new_ones(
+    connection: Any,
+    queries: Queries,
+    copies: Sequence[Copy],
+    prefixes: Collection[str],
+    refused: dict[int, str],
+) -> list[Copy]:
+    """Return the events that are neither known nor echoes. Add those that cannot be stored to `refused`."""
+    by_stream: defaultdict[str, list[Copy]] = defaultdict(list)
+    for copy in copies:
+        by_stream[copy.stream_id].append(copy)
+    left_out: set[int] = set()
+    for stream_id, of_stream in by_stream.items():
+        head, ids = queries.head(connection, stream_id), [copy.event.event_id for copy in of_stream]
+        known = queries.stored_ids(connection, stream_id, ids)
+        origins = [queries.stored_ids(connection, each, ids) for each in _origins(stream_id, prefixes)]
+        for place, _, event in of_stream:
+            stored = known.get(event.event_id)
+            if head is not None and head.tombstoned:
+                refused[place] = f"the target has deleted the stream {stream_id!r} permanently"
+            elif head is not None and stored is not None:
+                left_out.add(place)
+                if stored.version >= head.visible_from and not _same_content(event, stored):
+                    refused[place] = (
+                        f"the target has another event with the id {unpack(event.event_id)!r} in {stream_id!r}: "
+                        "give the output a prefix"
+                    )
+            elif any(_is_echo(event, found.get(event.event_id)) for found in origins):
+                left_out.add(place)
+    return [copy for copy in copies if copy.place not in left_out and copy.place not in refused]
+
+
+def _origins(stream_id: str, prefixes: Collection[str]) -> list[str]:
+    """Return the streams of this store from which an event of `stream_id` may have started."""
+    return [
+        stream_id[at + len(prefix) :]
+        for prefix in prefixes
+        if prefix and prefix in stream_id
+        for at in range(len(stream_id))
+        if stream_id.startswith(prefix, at)
+    ]
+
+
+def _same_content(event: TimedEvent, stored: StoredId) -> bool:
+    """Compare everything but the time, which the sender may have corrected since it first sent the event."""
+    return stored.exact == digest_of(
+        msgspec.structs.replace(event, occurred_us=stored.occurred_us), exact=True
+    )
+
+
+def _is_echo(event: TimedEvent, stored: StoredId | None) -> bool:
+    return stored is not None and stored.happened_us == event.occurred_us and _same_content(event, stored)

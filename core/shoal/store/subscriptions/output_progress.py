@@ -1,0 +1,161 @@
+"""The replicated progress of outputs. Each output has a subscription that delivers to no consumer.
+
+The subscription provides the checkpoint, the parked events, the lag and the protection from retention. An output reads
+its events directly and without leases, so nothing times out while its target is unreachable.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from shoal.errors import AlreadyExists, NotFound
+from shoal.model.delivery.definitions import make_definition
+from shoal.model.delivery.selectors import compile_selector
+from shoal.model.delivery.settlement import REASON_CHARS
+from shoal.model.machine.commands import CreateSubscription, DeleteSubscription, Parked, Settle
+from shoal.model.machine.subscriptions import (
+    OUTPUT_OPTIONS,
+    OUTPUT_PREFIX,
+    SubscriptionChange,
+    SubscriptionChanged,
+    SubscriptionState,
+    output_of,
+)
+from shoal.model.rows import POSITION, STREAM_ID, Row
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES
+from shoal.store.subscriptions.dispatcher import ADVANCE
+from shoal.store.subscriptions.source import Source
+from shoal.store.subscriptions.wakeup_index import WakeupIndex
+
+REPLAY_BYTES: Final = 1024 * 1024
+
+
+class OutputFeed:
+    """Yields one output's unsent events in batches, and records their outcome.
+
+    Replayed events come first, in batches of their own. Call `finish` after each batch.
+    """
+
+    def __init__(self, context: StoreContext, wakeups: WakeupIndex, state: SubscriptionState) -> None:
+        self._context = context
+        self._state = state
+        self._source = Source(context, wakeups, compile_selector(state.definition), state.checkpoint)
+        self._checkpoint = state.checkpoint
+        self._replays_wanted = True
+        self._replaying: dict[int, int] = {}
+        self._saving: asyncio.Future[object] | None = None
+        self._woken = asyncio.Event()
+
+    async def next(self, count: int) -> list[Row]:
+        """Return up to `count` events, or [] if there are none now. Raises Unavailable, NotFound."""
+        context = self._context
+        while self._replays_wanted:
+            await self.saved()  # otherwise the previous batch would still be marked for replay
+            self._replays_wanted = False
+            found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
+            self._replaying = {position: attempts for position, _, attempts in found}
+            rows, _ = await context.read_applied(context.queries.events_at, self._replaying, REPLAY_BYTES)
+            if rows:
+                self._replays_wanted = True
+                return rows
+        rows = await self._source.next(count)
+        # Save the progress over events of other streams rarely, so that an idle output does not wear the card.
+        if not rows and self._source.scanned - self._checkpoint >= ADVANCE:
+            await self.finish([], {})
+        return rows
+
+    async def finish(self, rows: list[Row], refused: Mapping[int, str]) -> None:
+        """Start to save that the batch was delivered, except for the `refused` positions, which are parked."""
+        await self.saved()
+        attempts = self._replaying
+        park = [
+            Parked(at, row[STREAM_ID], refused[at][:REASON_CHARS], attempts.get(at, 0) + 1)
+            for row in rows
+            if (at := row[POSITION]) in refused
+        ]
+        unpark = [row[POSITION] for row in rows if row[POSITION] not in refused] if attempts else []
+        self._checkpoint = self._source.scanned
+        context, name = self._context, self._state.name
+        command = Settle(context.name, name, self._state.life, self._checkpoint, park=park, unpark=unpark)
+        size = COMMAND_BYTES + POSITION_BYTES * len(unpark) + sum(len(each.reason) for each in park)
+        self._saving = context.submit(command, name, size)
+
+    async def saved(self) -> None:
+        """Wait until the outcome of the last batch is replicated. Raises Unavailable, NotFound."""
+        saving, self._saving = self._saving, None
+        if saving is not None:
+            await saving
+
+    async def wait(self) -> None:
+        """Wait until there may be more events. No timer runs meanwhile."""
+        self._woken.clear()
+        if self._source.at_head and not self._replays_wanted:
+            self._source.listen_if_caught_up(self._woken.set)
+            await self._woken.wait()
+
+    def replay(self) -> None:
+        """Look for events to replay before the next batch."""
+        self._replays_wanted = True
+        self._woken.set()
+
+    def close(self) -> None:
+        """Stop listening. If the last outcome is not saved after all, its events are sent again."""
+        self._source.close()
+        if self._saving is not None and not self._saving.cancel():
+            self._saving.exception()  # retrieve the exception, or asyncio would log it
+
+
+class OutputProgress:
+    """Creates, opens and deletes the subscriptions of a store's outputs. Names are those of the outputs."""
+
+    def __init__(self, context: StoreContext, wakeups: WakeupIndex) -> None:
+        self._context = context
+        self._wakeups = wakeups
+        self._feeds: dict[OutputFeed, str] = {}
+
+    async def prepare(self, name: str, pattern: str | None, after: int) -> None:
+        """Begin after position `after`, unless the output has progress for `pattern`. Raises ShoalError."""
+        context, subscription = self._context, OUTPUT_PREFIX + name
+        wanted = make_definition("event_pattern" if pattern else "all", pattern, after, context.limits)
+        known = context.memory.subscriptions.get(subscription)
+        if known is not None and output_of(known) is None:
+            raise AlreadyExists(f"the output needs the name {subscription!r}: delete that subscription")
+        if known is None or known.definition != wanted:
+            if known is not None:
+                await self.remove(name)
+            command = CreateSubscription(context.name, subscription, wanted, OUTPUT_OPTIONS, [])
+            await context.submit(command, subscription, COMMAND_BYTES + len(wanted.selector))
+
+    @contextmanager
+    def feed(self, name: str) -> Iterator[OutputFeed]:
+        """Open a feed at the output's checkpoint. Call `prepare` first."""
+        state = self._context.memory.subscriptions[OUTPUT_PREFIX + name]
+        feed = OutputFeed(self._context, self._wakeups, state)
+        self._feeds[feed] = state.name
+        try:
+            yield feed
+        finally:
+            del self._feeds[feed]
+            feed.close()
+
+    def changed(self, change: SubscriptionChange) -> None:
+        """Wake an output whose parked events are to be replayed."""
+        if isinstance(change, SubscriptionChanged) and change.replay:
+            for feed, subscription in self._feeds.items():
+                if subscription == change.state.name:
+                    feed.replay()
+
+    async def remove(self, name: str) -> None:
+        """Delete the output's progress and parked events, if it has any. Raises Unavailable."""
+        context, subscription = self._context, OUTPUT_PREFIX + name
+        known = context.memory.subscriptions.get(subscription)
+        if known is None or output_of(known):
+            # Delete even an unknown subscription, because a cancelled `prepare` may still be creating it.
+            with suppress(NotFound):
+                await context.submit(
+                    DeleteSubscription(context.name, subscription), subscription, COMMAND_BYTES
+                )
