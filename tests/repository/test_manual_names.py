@@ -16,6 +16,7 @@ from shoal.__main__ import parser
 from shoal.accel.native import PURE_VARIABLE
 from shoal.config import CONFIGURATION
 from shoal.http.openapi import document
+from shoal.http.routes.store import influxdb
 from shoal.http.service import ROUTES
 from shoal.observe.metrics import METRICS
 from shoal.types import Limits, SubscriptionOptions
@@ -51,7 +52,13 @@ def options_of(path: str) -> set[str]:
 
 @cache
 def api_paths() -> dict[str, dict[str, Any]]:
-    return dict(json.loads(document(ROUTES, Limits()))["paths"])
+    """The paths of the OpenAPI document, and InfluxDB's paths, which are not in that document."""
+    parameters = [{"name": name} for name in ("db", "bucket", "precision", "p", "verbose")]
+    of_influxdb = {
+        path: {method: {"parameters": parameters} for method in methods}
+        for path, methods in influxdb.METHODS.items()
+    }
+    return of_influxdb | json.loads(document(ROUTES, Limits()))["paths"]
 
 
 def code_in(text: str) -> Iterator[str]:

@@ -23,13 +23,15 @@ from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, S
 from shoal.http.protocol.pacing import Paced
 from shoal.http.protocol.params import ReadQuery
 from shoal.http.protocol.routing import SLASH_HINT, Route, Router, request_target
-from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, diagnostics, operations
+from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, connectors, diagnostics, operations
 from shoal.http.routes.devices import board_agent, microcontrollers, mip
 from shoal.http.routes.store import (
     append,
     causation,
+    copies,
     events,
     export,
+    influxdb,
     retention,
     scavenging,
     series_and_related,
@@ -49,6 +51,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
     chain(
         streams.ROUTES,
         append.ROUTES,
+        copies.ROUTES,
         events.ROUTES,
         causation.ROUTES,
         export.ROUTES,
@@ -57,6 +60,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
         scavenging.ROUTES,
         retention.ROUTES,
         alarms.ROUTES,
+        connectors.ROUTES,
         subscriptions.ROUTES,
         stores.ROUTES,
         cluster.ROUTES,
@@ -94,6 +98,7 @@ class Service:
         self.context = Context(node, cluster or SingleNode(node), config, authenticator, now_ms)
         self.context.openapi = functools.cache(lambda: openapi.document(ROUTES, config.limits))
         self._router = Router(ROUTES)
+        self._influx = influxdb.InfluxApi(self.context, now_ms)
         self._defaults: dict[type[msgspec.Struct], msgspec.Struct] = {}
         self._limits = config.limits
 
@@ -102,7 +107,7 @@ class Service:
         return await self.handle(request, forwarded=True)
 
     async def handle(self, request: web.BaseRequest, *, forwarded: bool = False) -> web.StreamResponse:
-        """Return the response to a request. Errors are returned as problem documents."""
+        """Return the response to a request. Errors are problem documents, except on InfluxDB's paths."""
         path = ""
         call: Call | None = None
         browsers = self.context.browsers
@@ -113,6 +118,8 @@ class Service:
             path, _, query = request_target(request.raw_path).partition("?")
             if self.context.config.http.page and PAGE_PATH.fullmatch(path):
                 response: web.StreamResponse = await page_file(self.context, request, path)
+            elif path in influxdb.METHODS and not forwarded:
+                response = await self._influx.handle(request, path, query)
             else:
                 route, raw_ids = self._router.find(request.method, path)
                 call = await self._admit(request, route, raw_ids, forwarded=forwarded)
@@ -125,7 +132,10 @@ class Service:
                 _log.warning("the response to %s %s is truncated: %s", request.method, path, error)
             if request.writer.output_size > 0:
                 raise ConnectionResetError("the response is truncated") from error
-            response = problems.respond(error, preconditions.status_of(request, error))
+            if path in influxdb.METHODS:
+                response = influxdb.error_response(path, error)
+            else:
+                response = problems.respond(error, preconditions.status_of(request, error))
         if call is not None:
             call.complete(response)
         else:

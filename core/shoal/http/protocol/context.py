@@ -16,6 +16,7 @@ from aiohttp import web
 from shoal.alarms.runner import AlarmRunner
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
+from shoal.connectors.store_connectors import ConnectorRunner
 from shoal.devices.fleet import Fleet
 from shoal.errors import InvalidRequest, Unavailable
 from shoal.http.protocol import pacing
@@ -248,6 +249,7 @@ class Context:
         self.backups: MakesBackups | None = None
         """Set if the node keeps its stores in files."""
         self.alarms: AlarmRunner | None = None
+        self.connectors: ConnectorRunner | None = None
         self.fleet: Fleet | None = None
         self.peers: Callable[[], list[dict[str, Any]]] = list
         self.diagnostics = Diagnostics()

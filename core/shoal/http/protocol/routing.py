@@ -56,7 +56,7 @@ class Route(Generic[Q]):
     - `of_store`: the route is served below `/v1` for the store `main`, and below `/v1/stores/{store}` for any store.
     - `all_streams`: the route requires a token for all streams.
     - `by_leader`: only the leader handles the request; other nodes forward it.
-    - `explain_refusal`: may raise a clearer error when a leader, perhaps of an older release, responds with 400.
+    - `explain_refusal`: may raise a clearer error when a leader, perhaps of an older release, responds 400 or 404.
     - `offers`: the media types to negotiate, if any. This happens before the handler runs, so a 406 changes nothing.
     - `varies`: the response depends on the header `Accept`.
     - `names_store`: the path refers to a store, either by name or implicitly to `main`.

@@ -1,0 +1,149 @@
+"""Parses InfluxDB's line protocol: `measurement,tag=value field=1.5,other="text" 1700000000000000000`.
+
+The text is scanned field by field and not split into lines, because a string may contain line breaks. No pattern
+backtracks, so the time is linear in the length of the text.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from math import isinf
+from typing import Any, Final
+
+from shoal.errors import InvalidRequest
+
+PRECISIONS: Final = {
+    **dict.fromkeys(("ns", "n"), 1),
+    **dict.fromkeys(("us", "u", "µs", "µ"), 10**3),
+    "ms": 10**6,
+    "s": 10**9,
+    "m": 60 * 10**9,
+    "h": 3600 * 10**9,
+}
+"""The nanoseconds in each unit of timestamps, in the spellings of InfluxDB 1 and 2."""
+MAX_FIELDS: Final = 10_000
+
+Point = tuple[str, dict[str, Any], int | None]
+"""The series key as it was sent, the fields, and the timestamp in nanoseconds."""
+
+_INT64: Final = 1 << 63
+# `surrogateescape` turns bytes that are not UTF-8 into these surrogates.
+_NOT_UTF_8: Final = r"\udc80-\udcff"
+_UNPRINTABLE: Final = rf"\x00-\x1f\x7f{_NOT_UTF_8}"
+_ESCAPED: Final = rf"\\++[^{_UNPRINTABLE}]"
+_KEY: Final = rf"(?:[^{_UNPRINTABLE} ,=\\]++|{_ESCAPED})++"
+_STRING: Final = r'[^"\\]*+(?:\\[\s\S][^"\\]*+)*+'
+_VALUE: Final = (
+    r"(?:(-?(?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][+-]?[0-9]++)?)|(-?[0-9]{1,99}i|[0-9]{1,99}u)"
+    rf'|"({_STRING})"|(t|T|true|True|TRUE)|f|F|false|False|FALSE)'
+)
+_VALUE_END: Final = r"(?=[, \r\n]|\Z)"
+
+_start: Final = re.compile(r"(?:[ \r\n]++|#[^\n]*+)*+((?:[^ \n]++|(?<=\\) )*+) *+").match
+_field: Final = re.compile(rf"({_KEY})={_VALUE}(?:(,)|(?: ++(-?[0-9]{{1,99}}))? *+\r?(?:\n|\Z))").match
+_rest: Final = re.compile(rf'(?:[^\n=]++|="{_STRING}"{_VALUE_END}|=)*+').match
+_field_key: Final = re.compile(rf"({_KEY})=").match
+_field_value: Final = re.compile(_VALUE + _VALUE_END).match
+_measurement: Final = re.compile(rf"(?:[^{_UNPRINTABLE} ,\\]++|{_ESCAPED})++").fullmatch
+_tag: Final = re.compile(rf"({_KEY})=({_KEY})").fullmatch
+_split_at_commas: Final = re.compile(r"(?<!\\),").split
+_not_utf_8: Final = re.compile(f"[{_NOT_UTF_8}]").search
+_MEASUREMENT_ESCAPE: Final = re.compile(r"\\([ ,])")
+_KEY_ESCAPE: Final = re.compile(r"\\([ ,=])")
+_STRING_ESCAPE: Final = re.compile(r'\\(["\\nrt])')
+_CONTROLS: Final = {"n": "\n", "r": "\r", "t": "\t"}
+
+
+def decode(raw: bytes) -> str:
+    """Return the text of a body. Bytes that are not UTF-8 are kept, so that only their line is refused."""
+    return raw.decode("utf-8-sig", "surrogateescape")
+
+
+def parse(text: str, unit_ns: int) -> Iterator[tuple[int, Point | str]]:
+    """Yield the offset of each line with its point, or with the reason why it is invalid. Comments are skipped."""
+    at = 0
+    while (start := _start(text, at)) and (key := start[1]):
+        found: Point | str
+        try:
+            fields, time_ns, at = _fields(text, start.end(), unit_ns)
+            found = key, fields, time_ns
+        except ValueError as error:
+            # Strings are skipped whole, so that a line within a string is never taken for a point.
+            rest = _rest(text, start.end())
+            at = len(text) if rest is None else rest.end()
+            found = "the line is not valid UTF-8" if _not_utf_8(text, start.start(1), at) else str(error)
+        yield start.start(1), found
+
+
+def parse_series(key: str) -> tuple[str, str, dict[str, str]]:
+    """Return the series key with its tags sorted, the measurement, and the tags. Raises InvalidRequest."""
+    name, *pairs = _split_at_commas(key)
+    if not _measurement(name):
+        raise InvalidRequest(f"the measurement {name!r:.60} is empty, or is not printable UTF-8")
+    tags: dict[str, tuple[str, str]] = {}
+    for pair in pairs:
+        if (tag := _tag(pair)) is None:
+            raise InvalidRequest(
+                f"the tag {pair!r:.60} is not key=value: both must be printable UTF-8, with `\\` before each `=`"
+            )
+        if (tag_key := _KEY_ESCAPE.sub(r"\1", tag[1])) in tags:
+            raise InvalidRequest(f"the tag {tag_key!r:.60} is given twice")
+        tags[tag_key] = pair, _KEY_ESCAPE.sub(r"\1", tag[2])
+    ordered = sorted(tags.items())
+    return (
+        ",".join([name, *(pair for _, (pair, _) in ordered)]),
+        _MEASUREMENT_ESCAPE.sub(r"\1", name),
+        {tag_key: value for tag_key, (_, value) in ordered},
+    )
+
+
+def _fields(text: str, at: int, unit_ns: int) -> tuple[dict[str, Any], int | None, int]:
+    """Return the fields that begin at `at`, the timestamp, and the offset of the next line. Raises ValueError."""
+    fields: dict[str, Any] = {}
+    value: Any
+    while field := _field(text, at):
+        key, number, integer, string, true, more, time = field.groups()
+        if number is not None:
+            if isinf(value := float(number)):
+                raise ValueError(f"the field {key!r:.60} is too large for a float")
+        elif integer is not None:
+            value = int(integer[:-1])
+            if not -_INT64 <= value < (_INT64 if integer[-1] == "i" else 2 * _INT64):
+                raise ValueError(f"the field {key!r:.60} is too large for an integer of 64 bits")
+        elif string is None:
+            value = true is not None
+        elif _not_utf_8(string):
+            raise ValueError("a string is not valid UTF-8")
+        else:
+            value = _STRING_ESCAPE.sub(_unescaped, string) if "\\" in string else string
+        fields[_KEY_ESCAPE.sub(r"\1", key) if "\\" in key else key] = value
+        at = field.end()
+        if more is None:
+            time_ns = None if time is None else int(time) * unit_ns
+            if time_ns is not None and not -_INT64 <= time_ns < _INT64:
+                raise ValueError(f"the timestamp {time} is not in the years 1677 to 2262: check `precision`")
+            return fields, time_ns, at
+        if len(fields) >= MAX_FIELDS:
+            raise ValueError(f"the line has more than {MAX_FIELDS} fields")
+    raise ValueError(_why_no_field(text, at))
+
+
+def _unescaped(escape: re.Match[str]) -> str:
+    return _CONTROLS.get(escape[1], escape[1])
+
+
+def _why_no_field(text: str, at: int) -> str:
+    if (key := _field_key(text, at)) is None:
+        return f"expected a field such as value=1.5, but found {_excerpt(text, at)}"
+    if (value := _field_value(text, key.end())) is None:
+        return (
+            f"the value of the field {key[1]!r:.60} must be a finite number, a boolean or a string in double "
+            f"quotes, but found {_excerpt(text, key.end())}"
+        )
+    return f"the timestamp must be a whole number, but found {_excerpt(text, value.end() + 1)}"
+
+
+def _excerpt(text: str, at: int) -> str:
+    found = text[at : at + 40].partition("\n")[0]
+    return repr(found) if found else "the end of the line"

@@ -1,0 +1,206 @@
+"""The part of InfluxDB's HTTP API that programs use to write points.
+
+These routes keep InfluxDB's conventions for parameters, credentials and errors. They are therefore not declared as
+`Route`s, and the OpenAPI document does not describe them.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+from aiohttp import web
+
+from shoal.config import DEFAULT_STORE, valid_store_name
+from shoal.errors import (
+    EventDeleted,
+    EventIdReused,
+    InvalidRequest,
+    ShoalError,
+    StreamTombstoned,
+    Unauthorized,
+    Unavailable,
+)
+from shoal.http.formats import line_protocol
+from shoal.http.formats.points import Lines, Points
+from shoal.http.protocol import preconditions, problems
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.context import Context
+from shoal.model.machine.commands import Write
+from shoal.model.machine.feature_levels import OWN_TIMES, SKIP_KNOWN
+from shoal.store.local import LocalStore
+from shoal.types import ANY_VERSION, JSON
+
+METHODS: Final = {
+    "/write": ["POST"],
+    "/api/v2/write": ["POST"],
+    "/query": ["GET", "POST"],
+    "/ping": ["GET", "HEAD"],
+    "/health": ["GET", "HEAD"],
+}
+"""The paths, and the methods that each supports."""
+
+_VERSION: Final = "1.8.0+shoal"
+"""Clients expect a version of InfluxDB. Version 1.8 is the one that has both write routes."""
+_HEADERS: Final = {"X-Influxdb-Version": _VERSION, "X-Influxdb-Build": "shoal"}
+_CODES: Final = {
+    400: "invalid",
+    401: "unauthorized",
+    403: "forbidden",
+    405: "method not allowed",
+    413: "request too large",
+    415: "unsupported media type",
+}
+"""InfluxDB 2's codes for the statuses that blame the request. All other errors become 503, so that clients retry."""
+_INLINE_BYTES: Final = 16 * 1024
+"""A larger body is parsed in a thread, because it would block the event loop for milliseconds."""
+_QUERY_BYTES: Final = 16 * 1024
+_WARN_EVERY_MS: Final = 60_000
+_CREATE_DATABASE: Final = re.compile(r"\s*CREATE\s+DATABASE\s+[^;]++[;\s]*", re.IGNORECASE)
+
+_log = logging.getLogger(__name__)
+
+
+class InfluxApi:
+    """Handles the requests for the paths in `METHODS`."""
+
+    def __init__(self, context: Context, now_ms: Callable[[], int]) -> None:
+        self._context = context
+        self._now_ms = now_ms
+        self._warned_ms = -_WARN_EVERY_MS
+
+    async def handle(self, request: web.BaseRequest, path: str, raw_query: str) -> web.Response:
+        """Return the response to a request. Raises ShoalError, which `error_response` turns into a response."""
+        context, query = self._context, dict(parse_qsl(raw_query))
+        if await context.authenticator.allows_anyone():
+            context.browsers.check(request)
+        if request.method not in METHODS[path]:
+            raise problems.MethodNotAllowed(METHODS[path])
+        if path == "/ping":
+            verbose = query.get("verbose", "false") not in {"false", "0"}
+            return _json({"version": _VERSION}) if verbose else web.Response(status=204, headers=_HEADERS)
+        if path == "/health":
+            ready = context.cluster.obstacle() is None
+            health = {
+                "name": "shoal",
+                "status": "pass" if ready else "fail",
+                "checks": [],
+                "version": _VERSION,
+            }
+            return _json(health, 200 if ready else 503)
+        access = await self._authorize(request, query)
+        preconditions.check_known(request, ())
+        if path == "/query":
+            form = await context.bodies.read_inflated(request, _QUERY_BYTES)
+            statement = query.get("q") or dict(parse_qsl(form.decode(errors="replace"))).get("q", "")
+            if not _CREATE_DATABASE.fullmatch(statement):
+                raise InvalidRequest("shoal supports no query but CREATE DATABASE: read events at /v1/events")
+            return _json({"results": [{"statement_id": 0}]})
+        await self._write(request, query, access)
+        return web.Response(status=204, headers=_HEADERS)
+
+    async def _authorize(self, request: web.BaseRequest, query: Mapping[str, str]) -> Access:
+        token = query.get("p") or _token_in(request.headers.get("Authorization", ""))
+        try:
+            return await self._context.authenticator.authorize("append", f"Bearer {token}" if token else None)
+        except Unauthorized as error:
+            if token:
+                raise
+            raise Unauthorized(
+                "send a shoal token as the password or the token (`shoal tokens create` makes one)"
+            ) from error
+
+    async def _write(self, request: web.BaseRequest, query: Mapping[str, str], access: Access) -> None:
+        context, bodies = self._context, self._context.bodies
+        precision = query.get("precision", "ns")
+        if (unit_ns := line_protocol.PRECISIONS.get(precision)) is None:
+            raise InvalidRequest(f"precision must be ns, us, ms, s, m or h, not {precision!r:.20}")
+        # InfluxDB 1.8 reads a bucket as DATABASE/RETENTION_POLICY.
+        name = (query.get("bucket") or query.get("db") or DEFAULT_STORE).partition("/")[0]
+        if name not in context.node.stores:
+            await context.node.await_store(name if valid_store_name(name) else DEFAULT_STORE)
+        store = context.node.store(name if name in context.node.stores else DEFAULT_STORE)
+        raw = await bodies.read_inflated(request)
+        with bodies.reserved(len(raw)):
+            large = len(raw) > _INLINE_BYTES
+            ids = context.ids_for_a_thread() if large else context.ids
+            text = (
+                await bodies.off_loop(partial(line_protocol.decode, raw))
+                if large
+                else line_protocol.decode(raw)
+            )
+            del raw
+            points = Points(text, unit_ns, context.limits, access, ids)
+            next_part = partial(next, points.parts(), None)
+            while (part := await bodies.off_loop(next_part) if large else next_part()) is not None:
+                streams, most = [*part.items()], context.limits.writes_per_append
+                for first in range(0, len(streams), most):
+                    await self._append(store, dict(streams[first : first + most]), points)
+        if (refusal := points.refusal()) is not None:
+            # Some clients ignore the response, so the log is the only place where their users can see the loss.
+            if abs(self._now_ms() - self._warned_ms) >= _WARN_EVERY_MS:
+                self._warned_ms = self._now_ms()
+                _log.warning("refused points from %s (logged once a minute): %s", request.remote, refusal)
+            raise refusal
+
+    async def _append(self, store: LocalStore, streams: dict[str, Lines], points: Points) -> None:
+        """Store the events that are new. If the store refuses the append, repeat it without the events at fault."""
+        level = store.feature_level
+        while writes := [
+            Write(stream_id, ANY_VERSION, [event for _, event in lines.values()])
+            for stream_id, lines in streams.items()
+            if lines
+        ]:
+            if level < OWN_TIMES and any(event.own_id for write in writes for event in write.events):
+                raise Unavailable(
+                    f"timestamps need feature level {OWN_TIMES}: confirm it with `shoal cluster confirm`"
+                )
+            try:
+                await store.streams.append_proposed(writes, skip_known=level >= SKIP_KNOWN)
+            except StreamTombstoned as error:
+                for offset, _ in streams.pop(error.stream_id).values():
+                    points.refuse(offset, error.detail)
+            except (EventIdReused, EventDeleted) as error:
+                # Without `skip_known`, the store refuses an append that mixes stored and new events.
+                deleted = isinstance(error, EventDeleted)
+                suspects = [write for write in writes if not deleted or write.stream_id == error.stream_id]
+                if not (known := await store.streams.versions_of(suspects)):
+                    raise
+                for stream_id, event_id, version in known:
+                    offset, _ = streams[stream_id].pop(event_id)
+                    if deleted and version <= error.facts["reuse_ids"]:
+                        points.refuse(offset, f"this point was deleted with the stream {stream_id!r}")
+            else:
+                return
+
+
+def error_response(path: str, error: ShoalError) -> web.Response:
+    """Return the response to a request that failed, in the format of the InfluxDB version that has this path."""
+    status = problems.status_of(error)
+    response = problems.respond(error, status if status in _CODES else 503)
+    code = _CODES.get(status, "unavailable")
+    body = {"code": code, "message": error.detail} if path.startswith("/api/") else {"error": error.detail}
+    response.body, response.content_type = msgspec.json.encode(body), JSON
+    response.headers.update(_HEADERS)
+    return response
+
+
+def _json(body: Any, status: int = 200) -> web.Response:
+    return web.Response(status=status, body=msgspec.json.encode(body), content_type=JSON, headers=_HEADERS)
+
+
+def _token_in(authorization: str) -> str:
+    """Return the token in a header of the scheme Basic, Token or Bearer, or "". A user name is ignored."""
+    scheme, _, text = authorization.partition(" ")
+    if scheme.lower() == "basic":
+        try:
+            text = b64decode(text).decode()
+        except ValueError:
+            return ""
+    return text.rpartition(":")[2].strip() if scheme.lower() in {"basic", "token", "bearer"} else ""
