@@ -1,0 +1,108 @@
+"""Writes events as points in InfluxDB's line protocol."""
+
+from __future__ import annotations
+
+import re
+from base64 import b64encode
+from collections.abc import Sequence
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, Final
+
+from shoal.types import Event
+
+SPREAD_NS: Final = 1_000_000
+"""A point's time is the event's time plus its version modulo this number, in nanoseconds.
+
+InfluxDB merges the points of a series that have equal times. The offset depends only on the event, so a repeated point
+overwrites itself. It stays below a millisecond, so it never makes times in whole milliseconds collide.
+"""
+MAX_NS: Final = 2**63 - 2
+MAX_FIELDS: Final = 10_000
+MAX_NAME_LENGTH: Final = 1024
+"""These two limit a point's size, which could otherwise be thousands of times that of a nested event."""
+
+_RESERVED: Final = frozenset({"time", "stream", "_field", "_measurement"})
+_UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
+"""Matches what a name cannot contain: control characters, and a backslash that would be read as an escape."""
+
+
+def to_lines(events: Sequence[Event]) -> tuple[dict[int, str], dict[int, str]]:
+    """Return the line of each event that InfluxDB can store, and the reason for each other event, by position."""
+    lines, refused = {}, {}
+    for event in events:
+        try:
+            lines[event.position] = _line(event)
+        except ValueError as error:
+            refused[event.position] = str(error)
+        except OverflowError:
+            refused[event.position] = "a number is too large for InfluxDB's floats"
+    return lines, refused
+
+
+def _line(event: Event) -> str:
+    time_ns = event.clock_us * 1000 + event.version % SPREAD_NS
+    if abs(time_ns) > MAX_NS:
+        raise ValueError("InfluxDB stores only times from September 1677 to April 2262")
+    measurement = _escape(event.event_type, ", ")
+    if measurement.startswith("#"):  # InfluxDB would skip the line as a comment, and report success.
+        measurement = "%23" + measurement[1:]
+    tags = f",stream={_escape(event.stream_id, ',= ')}{_series_tags(event)}"
+    fields: dict[str, str] = {}
+    data = event.data
+    _add_fields(fields, "", data if isinstance(data, dict) else {"value": data})
+    if not fields:  # A point needs a field.
+        fields["event_id"] = f"event_id={_quote(event.event_id)}"
+    return f"{measurement}{tags} {','.join(fields.values())} {time_ns}\n"
+
+
+def _series_tags(event: Event) -> str:
+    """Return the tags of a point that came in by line protocol. Both its metadata and its stream id contain them."""
+    if event.metadata_raw is None or "," not in event.stream_id:
+        return ""
+    series = event.stream_id.replace("\\", "") + ","
+    return "".join(
+        f",{_key(name, ',= ')}={_escape(value, ',= ')}"
+        for name, value in event.metadata.items()
+        if isinstance(value, str) and name and value and f",{name}={value},".replace("\\", "") in series
+    )
+
+
+def _add_fields(fields: dict[str, str], path: str, members: dict[str, Any] | list[Any]) -> None:
+    """Add a field for each value that is not null. The name of a nested value is its path, with dots."""
+    for key, value in members.items() if isinstance(members, dict) else enumerate(members):
+        name = f"{path}{key}"
+        if len(name) > MAX_NAME_LENGTH or len(fields) > MAX_FIELDS:
+            raise ValueError(
+                f"a point may have {MAX_FIELDS:,} fields, with names of up to {MAX_NAME_LENGTH:,} characters"
+            )
+        if isinstance(value, (dict, list)):
+            _add_fields(fields, f"{name}.", value)
+        elif value is not None:
+            name = _key(name, ',=" ')
+            if name in fields:
+                raise ValueError(f"two values in the data would both become the field {name[:80]!r}")
+            fields[name] = f"{name}={_value(value)}"
+
+
+def _value(value: str | bytes | float | Decimal) -> str:
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    if isinstance(value, (str, bytes)):
+        return _quote(value if isinstance(value, str) else b64encode(value).decode())
+    # A field keeps its first type, and sensors send both 19 and 19.5. So every number is a float.
+    return repr(float(value))
+
+
+def _quote(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def _key(name: str, special: str) -> str:
+    return f"{name}_" if not name or name in _RESERVED else _escape(name, special)
+
+
+@lru_cache(maxsize=512)
+def _escape(name: str, special: str) -> str:
+    name = _UNWRITABLE.sub(lambda found: f"%{ord(found[0]):02X}", name)
+    return name.translate({ord(character): f"\\{character}" for character in special})

@@ -1,0 +1,198 @@
+"""The target PostgreSQL. The table's primary key recognises repeated events, so each event is stored once."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote, urlsplit
+
+from shoal.alarms.notify.attempt import verifying_context
+from shoal.base.text import escape_controls
+from shoal.connectors.definitions import server_of
+from shoal.connectors.outputs.postgresql_table import (
+    COLUMNS,
+    DEFAULT_TABLE,
+    FIND_COLUMNS,
+    KEY,
+    Table,
+    missing_columns,
+    to_rows,
+)
+from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
+from shoal.connectors.outputs.url_options import url_options
+from shoal.types import Event
+
+if TYPE_CHECKING:
+    import asyncpg
+
+SSL_MODES: Final = ("disable", "prefer", "require", "verify-ca", "verify-full")
+
+# Every statement runs in a transaction and changes only that transaction, as PgBouncer requires. The timeout frees the
+# rows that a leader held when it lost power. An asynchronous commit could lose events that count as delivered.
+_BEGIN: Final = (
+    "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '2min'; "
+    "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
+)
+# Outputs that start at the same moment take turns to create the table.
+_LOCK_CREATION: Final = "SELECT pg_advisory_xact_lock(hashtext('shoal creates a table'))"
+
+_OTHER_TABLE: Final = "change the table, or name another one with --table"
+_REMEDIES: Final = {
+    "25006": "the server is a standby or read-only, so use the address of the primary",
+    "28000": "check the user and sslmode in the URL, and allow this node in pg_hba.conf",
+    "28P01": "correct the user and the password in the URL",
+    "3D000": "create it with CREATE DATABASE, or correct the URL",
+    "3F000": "create the schema, or name another one with --table",
+    "42501": "grant the user INSERT and SELECT on the table, or CREATE on the schema if the table is missing",
+    "42P10": f"the table needs PRIMARY KEY ({KEY}); {_OTHER_TABLE}",
+    "53100": "free some space on the database server's disk",
+}
+"""The remedy for each SQLSTATE that needs a person."""
+_TEMPORARY: Final = ("08", "25P03", "40", "53", "55P03", "57", "58")
+"""The SQLSTATE prefixes of lost connections, timeouts, deadlocks, lack of resources and shutdowns."""
+
+
+def create(url: str, _origin: Origin) -> Postgresql:
+    """Return the target for `postgresql://USER:PASSWORD@HOST/DATABASE`. Raises ValueError."""
+    return Postgresql(url)
+
+
+class Postgresql:
+    """Inserts each batch of events in one transaction."""
+
+    _connection: asyncpg.Connection[asyncpg.Record] | None = None
+
+    def __init__(self, url: str) -> None:
+        options = url_options(url, ("table", "sslmode", "sslrootcert"))
+        self._server = server_of(url, "output")
+        self._database = unquote(urlsplit(url).path[1:]) or self._server.user
+        if not self._server.user or not "".join((self._database, *self._server[3:])).isprintable():
+            raise ValueError("write postgresql://USER:PASSWORD@HOST/DATABASE, without control characters")
+        self._ca_file = options.get("sslrootcert")
+        self._ssl_mode = options.get("sslmode", "verify-full" if self._ca_file else "prefer")
+        if self._ssl_mode not in SSL_MODES:
+            raise ValueError(f"sslmode must be one of {', '.join(SSL_MODES)}")
+        if self._ca_file and not self._ssl_mode.startswith("verify"):
+            raise ValueError("sslrootcert needs sslmode=verify-full or sslmode=verify-ca")
+        self._table = Table(options.get("table", DEFAULT_TABLE))
+
+    async def connect(self) -> None:
+        """Connect, create the table if it is missing, and check its columns, its key and the user's rights."""
+        try:
+            await asyncio.to_thread(import_module, "asyncpg")
+        except ImportError:
+            raise WrongSetup("this node lacks the library asyncpg: pip install 'shoal[postgresql]'") from None
+        tls = await asyncio.to_thread(self._tls_context)
+        try:
+            with _translated_errors():
+                self._connection = connection = await self._open(tls)
+                await connection.execute(f"{_BEGIN}; {_LOCK_CREATION}")
+                found = {row[0]: row[1] for row in await connection.fetch(FIND_COLUMNS, self._table.name)}
+                if not found:
+                    await connection.execute(self._table.create)
+                elif missing := missing_columns(found):
+                    raise WrongSetup(
+                        f"the table {self._table.name} lacks the columns {', '.join(missing)}: {_OTHER_TABLE}"
+                    )
+                await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
+                await connection.execute("COMMIT")
+        except Refused as error:  # No event was sent, so none can be the cause.
+            raise WrongSetup(f"{error}; check the database and the table") from None
+
+    def _tls_context(self) -> ssl.SSLContext | None:
+        """Return the context for `sslmode`. Blocks. asyncpg would read certificate files on the event loop."""
+        if self._ssl_mode == "disable":
+            return None
+        if self._ssl_mode == "verify-full" and not self._ca_file:
+            return verifying_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname = self._ssl_mode == "verify-full"
+        if self._ca_file:
+            try:
+                context.load_verify_locations(self._ca_file)
+            except OSError:
+                raise WrongSetup("sslrootcert must name a readable PEM file on every node") from None
+        elif self._ssl_mode == "verify-ca":  # Any public authority would certify some host of an attacker.
+            raise WrongSetup("sslmode=verify-ca needs sslrootcert: add it, or use sslmode=verify-full")
+        else:
+            context.verify_mode = ssl.CERT_NONE
+        return context
+
+    async def _open(self, tls: ssl.SSLContext | None) -> asyncpg.Connection[asyncpg.Record]:
+        import asyncpg
+
+        try:
+            return await asyncpg.connect(
+                host=self._server.host,
+                port=self._server.port,
+                user=self._server.user,
+                password=self._server.password,
+                database=self._database,
+                ssl=tls or False,
+                statement_cache_size=0,  # Named statements fail behind PgBouncer.
+                server_settings={"application_name": "shoal"},
+            )
+        except ConnectionError as error:
+            if "rejected SSL upgrade" not in str(error):  # asyncpg has no class for this error.
+                raise
+        if self._ssl_mode != "prefer":
+            raise WrongSetup("the server offers no TLS: set ssl = on in postgresql.conf, or check the port")
+        return await self._open(None)
+
+    async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
+        """Insert the events that the table lacks, and return when they are committed."""
+        connection = self._connection
+        if connection is None:
+            raise Outage("not connected to PostgreSQL")
+        rows, refused = await asyncio.to_thread(to_rows, events)
+        if rows:
+            try:
+                with _translated_errors():
+                    await connection.execute(_BEGIN)
+                    await connection.execute(self._table.insert, *zip(*rows, strict=True))
+                    await connection.execute("COMMIT")
+            except Refused:
+                # Other errors end the connection. A rollback after them could wait for a server that hangs.
+                with _translated_errors():
+                    await connection.execute("ROLLBACK")
+                raise
+        return refused
+
+    async def close(self) -> None:
+        """End the connection without waiting for the server."""
+        if self._connection is not None:
+            self._connection.terminate()
+
+
+@contextmanager
+def _translated_errors() -> Iterator[None]:
+    import asyncpg
+
+    try:
+        yield
+    except asyncpg.PostgresError as error:
+        raise failure_of(error.as_dict() | {"sqlstate": error.sqlstate, "message": error.args[0]}) from None
+    except (asyncpg.InterfaceError, asyncpg.InternalClientError):
+        raise Outage("the connection to PostgreSQL was lost; if this repeats, check the port") from None
+
+
+def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
+    """Classify the fields of an error from the server. Only an error that is known to be about content parks events."""
+    state, message = error["sqlstate"], f"PostgreSQL: {escape_controls(error['message'][:300])}"
+    if remedy := _REMEDIES.get(state):
+        return WrongSetup(f"{message}; {remedy}")
+    if state == "42P01" and not error.get("internal_query"):
+        return Outage(f"{message}; the table is created again, without the events that were already sent")
+    if state == "08P01":  # PgBouncer uses this code for most errors, including a failed login.
+        return Outage(f"{message}; if this repeats, check the user, the password and the database")
+    if state.startswith(_TEMPORARY):
+        return Outage(message)
+    # A missing partition, or a required column that the user added, would refuse every event.
+    violates_constraint = error.get("constraint_name") or error.get("column_name") in COLUMNS
+    if state.startswith(("22", "54")) or (state.startswith("23") and violates_constraint):
+        return Refused(message)
+    return WrongSetup(f"{message}; {_OTHER_TABLE}")

@@ -1,0 +1,127 @@
+"""The table that an output writes to in PostgreSQL: its SQL, and the row for each event."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from hashlib import blake2b
+from typing import Any, Final
+
+import msgspec
+
+from shoal.types import CBOR, JSON, Event, decode_payload
+
+DEFAULT_TABLE: Final = "shoal_events"
+NAME_BYTES: Final = 63
+"""PostgreSQL truncates longer names without an error."""
+
+KEY: Final = "recorded_at, fingerprint"
+"""The primary key. It omits `time`, because a clock correction can change that between two sends of an event."""
+
+_TIME: Final = "timestamp with time zone"
+COLUMNS: Final = {
+    "time": _TIME,
+    "stream_id": "text",
+    "event_type": "text",
+    "data": "jsonb",
+    "metadata": "jsonb",
+    "tags": "jsonb",
+    "event_id": "text",
+    "version": "bigint",
+    "position": "bigint",
+    "content_type": "text",
+    "payload": "bytea",
+    "recorded_at": _TIME,
+    "fingerprint": "bytea",
+}
+"""The name and the type of each column, in the order of a row's values."""
+
+FIND_COLUMNS: Final = (
+    "SELECT attname::text, format_type(atttypid, atttypmod) "
+    "FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0"
+)
+
+_encode = msgspec.json.Encoder(decimal_format="number").encode
+
+
+class Table:
+    """The statements for the table `name`, which may begin with a schema and a dot. Raises ValueError."""
+
+    def __init__(self, name: str) -> None:
+        parts = name.split(".")
+        if len(parts) > 2 or not all(p.isprintable() and 0 < len(p.encode()) <= NAME_BYTES for p in parts):
+            raise ValueError(f"write the table as NAME or SCHEMA.NAME, each with 1 to {NAME_BYTES} bytes")
+        self.name = ".".join('"' + part.replace('"', '""') + '"' for part in parts)
+
+    @property
+    def create(self) -> str:
+        """Create the table with an index for the events of one stream in a range of time."""
+        # With the collation C, the index also serves `LIKE 'prefix%'`.
+        types = COLUMNS | {"stream_id": 'text COLLATE "C"'}
+        columns = ", ".join(f'"{name}" {kind}' for name, kind in types.items())
+        return (
+            f"CREATE TABLE {self.name} ({columns}, PRIMARY KEY ({KEY})); "
+            f'CREATE INDEX ON {self.name} (stream_id, "time")'
+        )
+
+    @property
+    def insert(self) -> str:
+        """Insert the rows that the table lacks. The statement takes an array for each column."""
+        names = ", ".join(f'"{name}"' for name in COLUMNS)
+        arrays = ", ".join(
+            f"${number}::{'bigint' if kind == _TIME else kind}[]"
+            for number, kind in enumerate(COLUMNS.values(), 1)
+        )
+        # Seconds and microseconds are converted separately, because a double would round distant times.
+        time = "to_timestamp({0} / 1000000) + {0} % 1000000 * interval '1 microsecond'"
+        values = ", ".join((time if kind == _TIME else "{0}").format(f"e.{n}") for n, kind in COLUMNS.items())
+        return (
+            f"INSERT INTO {self.name} ({names}) SELECT {values} FROM unnest({arrays}) AS e ({names}) "  # noqa: S608 - the name is quoted
+            f"ON CONFLICT ({KEY}) DO NOTHING"
+        )
+
+
+def missing_columns(found: Mapping[str, str]) -> list[str]:
+    """Return the name and the type of each column that a table lacks or has with another type."""
+    return [f"{name} {kind}" for name, kind in COLUMNS.items() if found.get(name) != kind]
+
+
+def to_rows(events: Sequence[Event]) -> tuple[list[tuple[Any, ...]], dict[int, str]]:
+    """Return the rows of the events that PostgreSQL can store, and the reason for each other event by position."""
+    rows, refused = [], {}
+    for event in events:
+        try:
+            rows.append(_row(event))
+        except ValueError as error:
+            refused[event.position] = str(error)
+    return rows, refused
+
+
+def _row(event: Event) -> tuple[Any, ...]:
+    event_id, data, content_type = event.event_id, event.data_raw, event.content_type or JSON
+    # Ids and positions repeat between stores and after a restore, so the fingerprint covers the content too.
+    identity = f"{event.stream_id}\0{event_id}\0{event.position}\0{event.event_type}\0".encode()
+    return (
+        event.clock_us,
+        event.stream_id,
+        event.event_type,
+        _json(data, content_type),
+        _json(event.metadata_raw, event.metadata_type or JSON),
+        _json(event.tags_raw, JSON),
+        event_id,
+        event.version,
+        event.position,
+        content_type,
+        None if content_type == JSON else data,
+        event.epoch_us,
+        blake2b(identity + data, digest_size=16).digest(),
+    )
+
+
+def _json(raw: bytes | None, content_type: str) -> str | None:
+    """Return a payload as JSON text, or None if it is binary. Bytes within CBOR become Base64."""
+    if raw is None or content_type not in (JSON, CBOR):
+        return None
+    text = (raw if content_type == JSON else _encode(decode_payload(raw, CBOR))).decode()
+    if "\\u0000" in text and "\\u0000" in text.replace("\\\\", ""):
+        raise ValueError(r"PostgreSQL cannot store the character NUL (\u0000) in JSON")
+    return text
