@@ -29,7 +29,7 @@ class ConnectorError(Exception):
 class Connector(Protocol):
     """An input or output on the leader. A change of its definition or of the leader creates a new instance.
 
-    The constructor does no I/O. It raises InvalidRequest if the definition is not valid.
+    The constructor runs in a thread, and changes nothing. It raises InvalidRequest if the definition is not valid.
     """
 
     async def run(self) -> None:

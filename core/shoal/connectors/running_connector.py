@@ -31,7 +31,7 @@ _log = logging.getLogger("shoal.connectors")
 
 
 def create(definition: Definition, context: ConnectorContext) -> Connector:
-    """Create the connector for a definition, and import its code. Raises InvalidRequest."""
+    """Create the connector for a definition, and import its code. Blocks. Raises InvalidRequest."""
     if isinstance(definition, InputDefinition):
         from shoal.connectors.mqtt.input import MqttInput
 
@@ -49,14 +49,16 @@ class RunningConnector:
         self.activity = context.activity
         self._context = context
         self._created: Connector | None = None
+        self._creating = asyncio.Lock()
         self._counts = Counts()
         self._task: asyncio.Task[None] | None = None
 
-    def connector(self) -> Connector:
+    async def connector(self) -> Connector:
         """The connector, which is created at the first call. Raises InvalidRequest."""
-        if self._created is None:
-            self._created = create(self.definition, self._context)
-        return self._created
+        async with self._creating:
+            if self._created is None:
+                self._created = await asyncio.to_thread(create, self.definition, self._context)
+            return self._created
 
     def start(self) -> None:
         """Start to transfer. A connector whose credentials were not restored only reports that."""
@@ -75,19 +77,18 @@ class RunningConnector:
         """Contact the other side. Return why that failed, or None."""
         if lacks_secrets(self.definition.url):
             return NOT_RESTORED
-        return await self._contact(lambda: self.connector().test())
+        return await self._contact(lambda connector: connector.test())
 
     async def remove(self) -> None:
         """Release what the stopped connector holds. If the other side fails, that is logged. Raises Unavailable."""
-        if (reason := await self._contact(lambda: self.connector().remove())) is not None:
+        if (reason := await self._contact(lambda connector: connector.remove())) is not None:
             _log.warning("%s could not clean up at the other side: %s", self.activity.label, reason)
 
     async def status(self) -> Status:
         """The connector's state. While the store cannot be read, the counts are the last known ones."""
-        if self._created is not None or lacks_secrets(self.definition.url):
-            with suppress(ShoalError, TimeoutError):
-                async with asyncio.timeout(STATUS_S):
-                    self._counts = await self.connector().status()
+        with suppress(ShoalError, TimeoutError, ImportError):  # `run` meets the same errors, and reports them
+            async with asyncio.timeout(STATUS_S):
+                self._counts = await (await self.connector()).status()
         safe = self.activity.safe
         refusals = [Refusal(each.subject, safe(each.reason)) for each in self._counts.refusals]
         return self.activity.status(replace(self._counts, refusals=refusals))
@@ -101,15 +102,15 @@ class RunningConnector:
     async def _run_repeatedly(self) -> None:
         for attempt in count(1):
             try:
-                await self.connector().run()
+                await (await self.connector()).run()
             except Exception as error:  # noqa: BLE001 - reported; one connector must not stop the others
                 self.activity.failed(self._explain(error))
             await asyncio.sleep(backoff(attempt, RETRY_FIRST_S, RETRY_LONGEST_S))
 
-    async def _contact(self, action: Callable[[], Awaitable[None]]) -> str | None:
+    async def _contact(self, action: Callable[[Connector], Awaitable[None]]) -> str | None:
         try:
             async with asyncio.timeout(CONTACT_S):
-                await action()
+                await action(await self.connector())
         except Unavailable:  # this node's own trouble, so the client should retry
             raise
         except Exception as error:  # noqa: BLE001 - reported; a library's message could contain a secret

@@ -117,7 +117,7 @@ class StoreConnectors:
                     msgspec.json.encode(replace(definition, url=hide_secrets(definition.url)))
                 )
                 stored = _Stored(kind, name, secrets.token_hex(8), shown, msgspec.Raw(b"null"))
-                self._running(key, stored, definition).connector()  # validates the definition
+                await self._running(key, stored, definition).connector()  # validates the definition
                 moved = former is not None and destination(former, kind) != destination(definition, kind)
                 await self._replace(key, (stored, definition), release=moved)
             return await self.get(kind, name).view()

@@ -21,6 +21,7 @@ const SECTIONS = {
   subscriptions: ["subscriptions", "subscription"],
   cluster: ["cluster"],
   alarms: ["alarms"],
+  connectors: ["connectors"],
   board: ["board"],
 };
 

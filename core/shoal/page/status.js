@@ -1,4 +1,4 @@
-// Watches the node, its cluster, its clock and its alarms, and shows what is wrong above every view.
+// Watches the node, its cluster, its clock, its alarms and its connectors, and shows what is wrong above every view.
 
 import { inStore, mayEverywhere, request } from "./api.js";
 import { patch } from "./dom.js";
@@ -20,6 +20,7 @@ export function watchStatus(parent) {
   watch(parent, 500, clusterWarnings);
   watch(parent, 30_000, clockWarning);
   if (mayEverywhere("read")) watch(parent, 3000, alarmWarnings);
+  if (mayEverywhere("read")) watch(parent, 5000, connectorWarnings);
 }
 
 function watch(parent, pauseMs, look) {
@@ -94,4 +95,16 @@ async function alarmWarnings() {
     shown,
     firing.length > SHOWN_ALARMS && warning(link("alarms", {}, count(firing.length - SHOWN_ALARMS, "more alarm"))),
   ];
+}
+
+async function connectorWarnings() {
+  // A leader of an older release refuses these requests, and has no connectors.
+  const list = (kind) =>
+    request("GET", inStore(kind)).catch((error) => {
+      if (error.fields?.code !== "invalid-request") throw error;
+      return { [kind]: [] };
+    });
+  const [{ inputs }, { outputs }] = await Promise.all([list("inputs"), list("outputs")]);
+  const names = [...inputs, ...outputs].filter((each) => each.status.state === "failing").map((each) => each.name);
+  return names.length > 0 && warning(link("connectors", {}, "Failing connectors"), ": ", text(names.join(", "), 200));
 }

@@ -9,8 +9,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import click
 import msgspec
 
-from shoal.connectors.definitions import DEFINITIONS, Kind
+from shoal.connectors.definitions import DEFINITIONS, Kind, server_of
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal.model.encoding.names import OUTPUT_PREFIX
+from shoal_host.commands.subscriptions.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, one_line
 from shoal_host.terminal.output import note, print_json, print_table
 
@@ -52,25 +54,34 @@ Examples:
     "--topic",
     "topics",
     metavar="FILTER",
+    type=NAME,
     multiple=True,
     required=True,
     help="Topic to store, with + and # as wildcards; may be repeated.",
 )
-@click.option("--exclude", metavar="FILTER", multiple=True, help="Topic to leave out; may be repeated.")
+@click.option(
+    "--exclude", metavar="FILTER", type=NAME, multiple=True, help="Topic to leave out; may be repeated."
+)
 @click.option(
     "--stream-id",
     "stream_template",
     metavar="TEMPLATE",
+    type=NAME,
     help="Stream id, with {name}, {topic}, and {1}, {2}... for the topic's levels. Default: {name}/{topic}.",
 )
 @click.option(
     "--event-type",
     "type_template",
     metavar="TEMPLATE",
+    type=NAME,
     help="Event type, as for --stream-id. Default: message.",
 )
-@click.option("--time-field", metavar="FIELD", help="Field that holds the event's time, such as params.ts.")
-@click.option("--time-zone", metavar="ZONE", help="Zone of times that have none: Europe/Berlin or +01:00.")
+@click.option(
+    "--time-field", metavar="FIELD", type=NAME, help="Field that holds the event's time, such as params.ts."
+)
+@click.option(
+    "--time-zone", metavar="ZONE", type=NAME, help="Zone of times that have none: Europe/Berlin or +01:00."
+)
 @click.option("--max-message-bytes", type=int, help="Count larger messages as lost. Default: 262144.")
 @target_options
 def set_input(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
@@ -98,8 +109,8 @@ Examples:
 @click.option(
     "--from", "start", type=click.Choice(["beginning", "now"]), help="Where to start. Default: beginning."
 )
-@click.option("--prefix", help="For another shoal: put this text before each stream id.")
-@click.option("--table", help="For PostgreSQL: the table. Default: shoal_events.")
+@click.option("--prefix", type=NAME, help="For another shoal: put this text before each stream id.")
+@click.option("--table", type=NAME, help="For PostgreSQL: the table. Default: shoal_events.")
 @target_options
 def set_output(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
     """Create or replace the output NAME.
@@ -119,6 +130,7 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
         raise click.UsageError(f"give a name before the URL: shoal {kind} set NAME URL")
     if not fields["url"]:
         raise click.UsageError(f"give the URL after the name, or in {URL_VARIABLE}")
+    server_of(fields["url"], kind)
     try:
         given = {field: value for field, value in fields.items() if value is not None}
         definition = msgspec.convert(given, DEFINITIONS[kind])
@@ -214,5 +226,24 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
             click.echo(f"removed {one_line(name)}")
 
 
+def _add_parked_command(original: click.Command, summary: str) -> None:
+    """Offer a command of `shoal subscription` for outputs, whose progress is a hidden subscription."""
+    name = click.Argument(
+        ["name"], metavar="NAME", type=NAME, callback=lambda _context, _parameter, value: OUTPUT_PREFIX + value
+    )
+    output.add_command(
+        click.Command(
+            original.name,
+            callback=original.callback,
+            params=[name, *original.params[1:]],
+            help=summary,
+            epilog=f"\b\nExample:\n  shoal output {original.name} central\n",
+        )
+    )
+
+
 _add_shared_commands(input_, "input", " home")
 _add_shared_commands(output, "output", " central")
+_add_parked_command(parked, "List the events that the target of NAME refused.")
+_add_parked_command(replay, "Send the parked events of NAME again.")
+_add_parked_command(skip, "Give up the parked events of NAME. They stay in the store.")

@@ -1,0 +1,26 @@
+"""Inputs and outputs are refused, with the remedy, while a release of feature level 2 may still run."""
+
+from __future__ import annotations
+
+import pytest
+
+import shoal
+from shoal.connectors.definitions import InputDefinition
+from shoal.errors import InvalidRequest
+from tests.released.test_alarms_of_releases import level_2, released_node  # noqa: F401 - a fixture
+from tests.support.fixtures.http_node import running_node
+
+
+async def refuses(url):
+    async with shoal.connect(url) as store:
+        with pytest.raises(InvalidRequest, match="update every node, then run `shoal cluster confirm`"):
+            await store.inputs.set("home", InputDefinition("mqtt://127.0.0.1:1", ("a",)))
+
+
+async def test_a_connector_needs_a_confirmed_level_3(level_2, tmp_path):  # noqa: F811 - the fixture
+    async with released_node(tmp_path / "board", level_2) as node:
+        await refuses(node.url)
+    async with running_node(tmp_path / "board") as node:
+        await refuses(node.url)
+        assert (await node.call("GET", "/v1/inputs")).json == {"inputs": []}
+        assert (await node.call("POST", "/v1/verify")).json["snapshots"] == 0
