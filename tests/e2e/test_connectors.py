@@ -1,0 +1,131 @@
+"""The examples of docs/connectors.md, run against Mosquitto and PostgreSQL, and the messages of the commands."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.cluster import PATIENCE_S
+from tests.support.fixtures.http_node import running_node
+from tests.support.processes.shoald import clean_environ, free_port
+from tests.support.servers.mosquitto import Mosquitto
+from tests.support.servers.postgresql import shared_postgresql
+
+MANUAL = Path(__file__).parents[2] / "docs" / "connectors.md"
+EXAMPLES = dict(re.findall(r"^```\w+ (\w+)\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL))
+ZIGBEE = {"battery": 97, "linkquality": 80, "temperature": 12.5}
+TASMOTA = {"Time": "2026-03-01T12:00:00", "ENERGY": {"Power": 41, "Voltage": 231}}
+
+IDLE_NODE = """
+import asyncio, sys
+from pathlib import Path
+from shoal.config import load
+from shoal.server.shoald import Shoald
+
+async def main():
+    values = {"data_dir": sys.argv[1], "listen": "127.0.0.1:0", "discovery.device_port": 0}
+    async with Shoald(load(values | {"storage.reserve_bytes": 0}, {}, None)) as node:
+        for path in ("/v1/inputs", "/v1/outputs", "/v1/health", "/metrics"):
+            reader, writer = await asyncio.open_connection(*node.urls[0].removeprefix("http://").split(":"))
+            writer.write(f"GET {path} HTTP/1.1\\r\\nHost: localhost\\r\\nConnection: close\\r\\n\\r\\n".encode())
+            assert (await reader.read()).startswith(b"HTTP/1.1 200")
+    print(*sys.modules)
+
+asyncio.run(main())
+"""
+
+
+@pytest.fixture
+def broker():
+    server = Mosquitto()
+    server.start()
+    yield server
+    server.close()
+
+
+@pytest.fixture
+def postgresql():
+    return shared_postgresql()
+
+
+async def shoal(node, line, code=0):
+    result = await asyncio.to_thread(run, *shlex.split(line), "--url", node.url)
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+async def until(node, path, condition):
+    async with asyncio.timeout(PATIENCE_S):
+        while not condition((await node.call("GET", path)).json["status"]):  # noqa: ASYNC110 - polls a server
+            await asyncio.sleep(0.02)
+
+
+async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, broker, postgresql):
+    async def example(title):
+        text = EXAMPLES[title].replace("mqtt://broker.local", broker.url)
+        text = text.replace("postgresql://shoal:password@db.local/home", postgresql.url(database))
+        for line in text.replace("shoal tail", "shoal tail --no-follow").splitlines():
+            if line.startswith("shoal "):
+                printed = await shoal(node, line.removeprefix("shoal "))
+                assert "warning" not in printed
+            else:
+                assert line.removeprefix("#> ") in printed
+
+    database = await asyncio.to_thread(postgresql.new_database)
+    async with running_node(tmp_path) as node:
+        await example("input")
+        await until(node, "/v1/inputs/home", lambda status: status["state"] == "running")
+        for topic, message in {"zigbee2mqtt/cellar": ZIGBEE, "tele/plug/SENSOR": TASMOTA}.items():
+            await asyncio.to_thread(broker.publish, topic, json.dumps(message).encode())
+        await until(node, "/v1/inputs/home", lambda status: status["transferred"] == 2)
+        await example("tail")
+        await example("output")
+        await until(node, "/v1/outputs/central", lambda status: status["transferred"] == 2)
+        await example("check")
+    query = EXAMPLES["grafana"].replace("$__timeFilter(time)", "time > now() - interval '1 hour'")
+    rows = await asyncio.to_thread(postgresql.sql, query, database)
+    assert [row.split("|")[1:] for row in rows] == [["home/zigbee2mqtt/cellar", "12.5"]]
+    power = "SELECT data->'ENERGY'->'Power' FROM shoal_events WHERE stream_id = 'home/tele/plug/SENSOR'"
+    assert await asyncio.to_thread(postgresql.sql, power, database) == ["41"]
+
+
+async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, monkeypatch):
+    address = f"127.0.0.1:{free_port()}"
+    url = f"mqtt://ada:s3cret@{address}"
+    async with running_node(tmp_path) as node:
+        assert "SHOAL_CONNECTOR_URL" in await shoal(node, "input set home --topic a", 2)
+        assert "a name before the URL" in await shoal(node, f"output set {url}", 2)
+        assert "--max-message-bytes" in await shoal(node, f"input set home {url} --topic a --max-message-bytes 0", 2)
+        assert "--topic" in await shoal(node, f"input set home {url} --topic a --topic {'a' * 300}", 2)
+        monkeypatch.setenv("SHOAL_CONNECTOR_URL", url)
+        for kind, options in (("input", "--topic 'a/+'"), ("output", "--stream 'home/*' --from now")):
+            printed = await shoal(node, f"{kind} set home {options}")
+            assert re.search("warning: home is saved and keeps trying.*connection refused", printed)
+            await until(node, f"/v1/{kind}s/home", lambda status: status["state"] == "failing")
+            printed += await shoal(node, f"{kind} list") + await shoal(node, f"{kind} test home", 1)
+            printed += await shoal(node, "doctor")
+            assert "home\tfailing\t" in printed
+            assert f"mqtt://***@{address}: " in printed
+            assert f"{kind} home is failing" in printed
+            assert "s3cret" not in printed
+        assert json.loads(await shoal(node, "output parked home --json"))["events"] == []
+        assert "$output" not in await shoal(node, "output replay home") + await shoal(node, "output skip home")
+        assert "removed home" in await shoal(node, "input remove home")
+        assert json.loads(await shoal(node, "input list --json")) == {"inputs": []}
+
+
+async def test_a_node_without_connectors_loads_none_of_their_libraries(tmp_path):
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", IDLE_NODE, str(tmp_path), stdout=asyncio.subprocess.PIPE, env=clean_environ()
+    )
+    loaded = (await process.communicate())[0].decode().split()
+    assert "shoal.connectors.store_connectors" in loaded
+    unwanted = ("paho", "asyncpg", "shoal.connectors.mqtt", "shoal.connectors.outputs.engine")
+    assert [name for name in loaded if name.startswith(unwanted)] == []
