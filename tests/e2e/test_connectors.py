@@ -71,7 +71,7 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
     async def example(title):
         text = EXAMPLES[title].replace("mqtt://broker.local", broker.url)
         text = text.replace("postgresql://shoal:password@db.local/home", postgresql.url(database))
-        for line in text.replace("shoal tail", "shoal tail --no-follow").splitlines():
+        for line in text.replace("shoal tail", "shoal tail --count 2").splitlines():
             if line.startswith("shoal "):
                 printed = await shoal(node, line.removeprefix("shoal "))
                 assert "warning" not in printed
@@ -102,7 +102,9 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
     async with running_node(tmp_path) as node:
         assert "SHOAL_CONNECTOR_URL" in await shoal(node, "input set home --topic a", 2)
         assert "a name before the URL" in await shoal(node, f"output set {url}", 2)
-        assert "--max-message-bytes" in await shoal(node, f"input set home {url} --topic a --max-message-bytes 0", 2)
+        assert "--max-message-bytes" in await shoal(
+            node, f"input set home {url} --topic a --max-message-bytes 0", 2
+        )
         assert "--topic" in await shoal(node, f"input set home {url} --topic a --topic {'a' * 300}", 2)
         monkeypatch.setenv("SHOAL_CONNECTOR_URL", url)
         for kind, options in (("input", "--topic 'a/+'"), ("output", "--stream 'home/*' --from now")):
@@ -116,7 +118,9 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
             assert f"{kind} home is failing" in printed
             assert "s3cret" not in printed
         assert json.loads(await shoal(node, "output parked home --json"))["events"] == []
-        assert "$output" not in await shoal(node, "output replay home") + await shoal(node, "output skip home")
+        assert "$output" not in await shoal(node, "output replay home") + await shoal(
+            node, "output skip home"
+        )
         assert "removed home" in await shoal(node, "input remove home")
         assert json.loads(await shoal(node, "input list --json")) == {"inputs": []}
 

@@ -62,7 +62,7 @@ def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_node,
 
         until(received)
         assert received() == {"bed-1"}
-    for view in ("Now", "Events", "Streams", "Subscriptions", "Cluster", "Alarms", "Board"):
+    for view in ("Now", "Events", "Streams", "Subscriptions", "Cluster", "Alarms", "Connectors", "Board"):
         follow(page, view)
         expect(page.locator("h1")).to_have_text(view)
         expect(page.get_by_text("Loading…")).to_have_count(0)

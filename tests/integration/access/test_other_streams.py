@@ -119,6 +119,9 @@ REQUESTS: dict[str, list[Request]] = {
     "GET /streams/{stream_id}/version_at": each("at=2099-01-01T00:00:00Z", f"at={SECONDS}"),
     "GET /streams/{stream_id}/aggregate": each("finalize=true", f"until={SECONDS}"),
     "POST /streams/{stream_id}": [Request("?expected_version=0", NEW), Request(body=NEW)],
+    "POST /copies": bodies(
+        *({"events": [{"stream_id": name, "occurred_at": 0, **NEW[0]}]} for name in ("kitchen-9", "secret"))
+    ),
     "POST /append": bodies(
         *({"writes": [{"stream_id": name, "events": NEW}]} for name in ("kitchen-9", "secret")),
         {

@@ -55,7 +55,7 @@ Examples:
 @click.option("--stream", type=NAME, help="A stream, or a pattern with * and ?.")
 @type_option
 @click.option("--field", type=NAME, help="Path to the value in an event's data: a.b or /a/b.")
-@click.option("--subscription", type=NAME, help="Name of the subscription.")
+@click.option("--subscription", type=NAME, help="Name of the subscription, or of an output.")
 @click.option("--above", type=float, help="Fire above this value, percentage or number of events.")
 @click.option("--below", type=float, help="Fire below this value.")
 @click.option("--equals", metavar="TEXT", help="Fire when the value is this text; case matters.")

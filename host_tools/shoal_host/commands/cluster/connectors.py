@@ -10,8 +10,8 @@ import click
 import msgspec
 
 from shoal.connectors.definitions import DEFINITIONS, Kind, server_of
+from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
-from shoal.model.encoding.names import OUTPUT_PREFIX
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, one_line
 from shoal_host.terminal.output import note, print_json, print_table
@@ -229,7 +229,10 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
 def _add_parked_command(original: click.Command, summary: str) -> None:
     """Offer a command of `shoal subscription` for outputs, whose progress is a hidden subscription."""
     name = click.Argument(
-        ["name"], metavar="NAME", type=NAME, callback=lambda _context, _parameter, value: OUTPUT_PREFIX + value
+        ["name"],
+        metavar="NAME",
+        type=NAME,
+        callback=lambda _context, _parameter, value: OUTPUT_PREFIX + value,
     )
     output.add_command(
         click.Command(

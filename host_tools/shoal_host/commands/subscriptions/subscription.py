@@ -8,6 +8,7 @@ import click
 import msgspec
 
 from shoal.model.event_json import event_fields
+from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.store.api import Store
 from shoal.types import (
     ParkedEvent,
@@ -208,7 +209,9 @@ def replay(target: Target, name: str, *, count: int | None, position: int | None
         print_json({"replayed": replayed})
     else:
         events, are = ("event", "is") if replayed == 1 else ("events", "are")
-        click.echo(f"{replayed} parked {events} of {visible(name)} {are} delivered again")
+        click.echo(
+            f"{replayed} parked {events} of {visible(name.removeprefix(OUTPUT_PREFIX))} {are} delivered again"
+        )
 
 
 @subscription.command(
@@ -231,7 +234,8 @@ def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> N
     if as_json:
         print_json({"skipped": skipped})
     else:
-        click.echo(f"skipped {skipped} parked {'event' if skipped == 1 else 'events'} of {visible(name)}")
+        events = "event" if skipped == 1 else "events"
+        click.echo(f"skipped {skipped} parked {events} of {visible(name.removeprefix(OUTPUT_PREFIX))}")
 
 
 @subscription.command(

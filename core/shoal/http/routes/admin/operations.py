@@ -14,6 +14,7 @@ from msgspec import Meta
 
 import shoal
 from shoal.accel.native import Implementation, implementations
+from shoal.connectors.store_connectors import StoreConnectors
 from shoal.errors import InvalidRequest, NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
 from shoal.http.agent_proxy import board_problems
 from shoal.http.board_health import BoardClock, Health, read_health
@@ -116,14 +117,23 @@ async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with metrics for Prometheus. A token that is limited to some streams gets only node metrics."""
     context = call.context
     await context.node.count_lags()
+    of_connectors: dict[str, float] = {}
+    for connectors in _connectors(call):
+        of_connectors |= await connectors.stats()
     render = partial(
         context.metrics.render,
-        context.stats(),  # read on the event loop, so that the values are consistent
+        {**context.stats(), **of_connectors},  # read on the event loop, so that the values are consistent
         open_metrics=call.media == negotiation.OPEN_METRICS,
         names=not call.access.patterns,
     )
     page, content_type = await asyncio.to_thread(render)
     return web.Response(body=page, headers={"Content-Type": content_type})
+
+
+def _connectors(call: Call) -> list[StoreConnectors]:
+    """The connectors that this node runs. A token that is limited to some streams sees none."""
+    runner = call.context.connectors
+    return [] if runner is None or call.access.patterns else runner.running()
 
 
 async def info(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -151,7 +161,7 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     of_board, of_archives = await asyncio.gather(
         board_problems(call.context.config.agent_socket), call.context.node.archive_problems()
     )
-    problems = (*of_board, *of_archives)
+    problems = (*of_board, *of_archives, *(text for each in _connectors(call) for text in each.problems()))
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     return call.respond(
         msgspec.structs.replace(found, level=level, clock=clock, conflict=conflict, problems=problems)
