@@ -51,8 +51,9 @@ class Activity:
     def __init__(self, label: str, clock: Clock, secret: str = "") -> None:
         self.label = label
         self._clock = clock
-        # Match only whole words, so that a short password does not garble other words.
-        self._secret = re.compile(rf"(?<!\w){re.escape(secret)}(?!\w)") if secret else None
+        # A short password matches only as a whole word, so that it does not garble other words.
+        pattern = re.escape(secret) if len(secret) > 5 else rf"(?<!\w){re.escape(secret)}(?!\w)"
+        self._secret = re.compile(pattern) if secret else None
         self._started_s = clock.monotonic_ms() // 1_000
         self._per_second: deque[list[int]] = deque(maxlen=RATE_WINDOW_S)
         self._transferred = 0

@@ -183,7 +183,8 @@ class StoreConnectors:
 
         server, store = server_of(definition.url, stored.kind), self._store
         label = f"{stored.kind} {stored.name}" + ("" if store.name == "main" else f" of store {store.name}")
-        activity = Activity(label, self._clock, server.password or server.user)
+        token = server.user if len(server.user) >= 12 else ""  # a shorter one is a user's name
+        activity = Activity(label, self._clock, server.password or token)
         save = partial(self._save_progress, key, stored)
         context = ConnectorContext(
             stored.name, stored.id, store, self._clock, activity, bytes(stored.saved), save

@@ -260,3 +260,8 @@ def test_the_rate_is_the_mean_of_the_last_minute():
         activity.succeeded(count)
         rates.append(activity.status(Counts()).rate_per_s)
     assert rates == [10, 10, 2, 0]
+
+
+def test_a_short_password_is_hidden_without_garbling_other_words():
+    assert Activity("", FakeClock(), "e").safe("the server refused 'e'\n") == "the server refused '***' "
+    assert Activity("", FakeClock(), SECRET).safe(f"ada%3A{SECRET}") == "ada%3A***"
