@@ -117,8 +117,8 @@ class RunningConnector:
             return self._explain(error)
         return None
 
-    def _explain(self, error: BaseException) -> str:
-        while isinstance(error, BaseExceptionGroup):
+    def _explain(self, error: Exception) -> str:
+        while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]
         if isinstance(error, ConnectorError | ShoalError):
             return self.activity.safe(str(error))

@@ -84,7 +84,7 @@ class StoreConnectors:
             self._watching.cancel()
         await asyncio.gather(*(running.stop() for _, running in self._connectors.values()))
 
-    async def list(self, kind: Kind) -> list[Input | Output]:
+    async def views(self, kind: Kind) -> list[Input | Output]:
         """Return all inputs or all outputs, sorted by name."""
         found = [each for _, each in sorted(self._connectors.items()) if each[0].kind == kind]
         return await asyncio.gather(*(running.view() for _, running in found))

@@ -13,6 +13,7 @@ from shoal.connectors.connector import Activity, ConnectorError
 from shoal.connectors.definitions import InputDefinition
 from shoal.connectors.views import Counts, Refusal
 from shoal.errors import InvalidRequest
+from shoal.security.tokens import TokenFile
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.backups import restored
@@ -265,3 +266,22 @@ def test_the_rate_is_the_mean_of_the_last_minute():
 def test_a_short_password_is_hidden_without_garbling_other_words():
     assert Activity("", FakeClock(), "e").safe("the server refused 'e'\n") == "the server refused '***' "
     assert Activity("", FakeClock(), SECRET).safe(f"ada%3A{SECRET}") == "ada%3A***"
+
+
+async def test_only_an_admin_changes_connectors_and_a_limited_token_sees_none(tmp_path, fakes):
+    async def headers(role, *streams):
+        token = await asyncio.to_thread(TokenFile(tmp_path).add, role, streams=streams)
+        return {"Authorization": f"Bearer {token}"}
+
+    admin, reader, limited = await headers("admin"), await headers("read"), await headers("admin", "home/*")
+    fakes.error = ConnectorError("the broker is away")
+    async with running_node(tmp_path) as node:
+        for refused in (reader, limited):
+            assert (await node.call("PUT", "/v1/inputs/cellar", HOME, headers=refused)).status == 403
+        assert (await node.call("PUT", "/v1/inputs/cellar", HOME, headers=admin)).status == 200
+        async with asyncio.timeout(PATIENCE_S):
+            while b"cellar" not in (await node.call("GET", "/v1/health", headers=reader)).body:
+                pass
+        for path in ("/v1/inputs", "/v1/health", "/metrics"):
+            assert b"cellar" in (await node.call("GET", path, headers=reader)).body
+            assert b"cellar" not in (await node.call("GET", path, headers=limited)).body

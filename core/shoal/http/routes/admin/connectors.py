@@ -48,7 +48,7 @@ def _routes(kind: Kind, body: type, view: type, views: type) -> tuple[Route[Any]
     async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
         """Respond with each definition and its current state."""
         connectors = await _connectors(call)
-        return call.respond_with_data(views(await connectors.list(kind)))
+        return call.respond_with_data(views(await connectors.views(kind)))
 
     async def put(call: Call, query: NoQuery) -> web.StreamResponse:
         """Save the definition and start it, even if the other side cannot be reached now."""
