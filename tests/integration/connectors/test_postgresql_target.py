@@ -97,7 +97,7 @@ async def test_repeats_are_stored_once_and_lookalikes_are_all_stored(url, databa
     # A restored source begins a new history, has corrected a time, and replays an event that was parked.
     restored = Origin("renamed", "main", "second")
     await send(url, event(1, clock_raw=NOW_US + 5), event(2), event(3), event(3), origin=restored)
-    assert await column(database, "position") == [1, 2, 3]
+    assert await column(database, "(extract(epoch FROM time) * 1000000)::bigint") == [NOW_US] * 3
     # Other stores use the same stream, id and position.
     await send(url, event(1, epoch_us=NOW_US + 1), event(1, b"[]"))
     assert await column(database, "position") == [1, 1, 1, 2, 3]
@@ -137,6 +137,11 @@ async def test_a_wrong_setup_names_its_remedy(server, url, database):
     await check("grant the user INSERT and SELECT", guest)
     await database.execute(f"GRANT INSERT, SELECT (recorded_at, fingerprint) ON shoal_events TO guest_{name}")
     assert await send(guest, event(2)) == {}
+    await database.execute(
+        "ALTER TABLE shoal_events ENABLE ROW LEVEL SECURITY; CREATE POLICY everyone ON shoal_events USING (true)"
+    )
+    assert await send(guest, event(3)) == {}
+    assert await column(database, "position") == [2, 3]
 
     like = "CREATE TABLE {} (LIKE shoal_events INCLUDING ALL{})"
     await database.execute(

@@ -18,6 +18,7 @@ from shoal.connectors.outputs.postgresql_table import (
     DEFAULT_TABLE,
     FIND_COLUMNS,
     KEY,
+    Row,
     Table,
     missing_columns,
     to_rows,
@@ -31,10 +32,15 @@ if TYPE_CHECKING:
 
 SSL_MODES: Final = ("disable", "prefer", "require", "verify-ca", "verify-full")
 
-# Every statement runs in a transaction and changes only that transaction, as PgBouncer requires. The timeout frees the
-# rows that a leader held when it lost power. An asynchronous commit could lose events that count as delivered.
+# Every statement runs in a transaction and changes only that transaction's settings, as PgBouncer requires.
 _BEGIN: Final = (
-    "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '2min'; "
+    "BEGIN ISOLATION LEVEL READ COMMITTED; "
+    # If a leader loses power, the server must soon release its rows, because the next leader sends them again.
+    "SET LOCAL idle_in_transaction_session_timeout = '2min'; SET LOCAL tcp_keepalives_idle = 30; "
+    "SET LOCAL tcp_keepalives_interval = 10; SET LOCAL tcp_keepalives_count = 6; "
+    # An attempt that the output has given up must not keep a connection while it waits for a lock.
+    "SET LOCAL lock_timeout = '15s'; "
+    # An asynchronous commit could lose events that count as delivered.
     "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
 )
 # Outputs that start at the same moment take turns to create the table.
@@ -91,6 +97,10 @@ class Postgresql:
             with _translated_errors():
                 self._connection = connection = await self._open(tls)
                 await connection.execute(f"{_BEGIN}; {_LOCK_CREATION}")
+                # The default codec takes datetimes, and would store the first and the last time as infinite.
+                await connection.set_type_codec(
+                    "timestamptz", schema="pg_catalog", format="tuple", encoder=_since_2000, decoder=tuple
+                )
                 found = {row[0]: row[1] for row in await connection.fetch(FIND_COLUMNS, self._table.name)}
                 if not found:
                     await connection.execute(self._table.create)
@@ -149,23 +159,39 @@ class Postgresql:
         if connection is None:
             raise Outage("not connected to PostgreSQL")
         rows, refused = await asyncio.to_thread(to_rows, events)
-        if rows:
-            try:
-                with _translated_errors():
-                    await connection.execute(_BEGIN)
-                    await connection.execute(self._table.insert, *zip(*rows, strict=True))
-                    await connection.execute("COMMIT")
-            except Refused:
-                # Other errors end the connection. A rollback after them could wait for a server that hangs.
-                with _translated_errors():
-                    await connection.execute("ROLLBACK")
-                raise
+        try:
+            with _translated_errors():
+                await self._insert(connection, rows)
+        except Refused:
+            # Other errors end the connection. A rollback after them could wait for a server that hangs.
+            with _translated_errors():
+                await connection.execute("ROLLBACK")
+            raise
         return refused
+
+    async def _insert(self, connection: asyncpg.Connection[asyncpg.Record], rows: list[Row]) -> None:
+        import asyncpg
+
+        table = self._table
+        await connection.execute(_BEGIN)
+        try:
+            await connection.copy_records_to_table(
+                table.bare_name, schema_name=table.schema, columns=list(COLUMNS), records=rows
+            )
+        except (asyncpg.UniqueViolationError, asyncpg.FeatureNotSupportedError):
+            # COPY is twice as fast as INSERT, but it cannot skip repeated rows or obey row-level security.
+            await connection.execute(f"ROLLBACK; {_BEGIN}")
+            await connection.execute(table.insert, *([row[n] for row in rows] for n in range(len(COLUMNS))))
+        await connection.execute("COMMIT")
 
     async def close(self) -> None:
         """End the connection without waiting for the server."""
         if self._connection is not None:
             self._connection.terminate()
+
+
+def _since_2000(epoch_us: int) -> tuple[int]:
+    return (epoch_us - 946_684_800_000_000,)
 
 
 @contextmanager

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.ids import unpack
 from shoal.types import CBOR, JSON, Event, decode_payload
 
 DEFAULT_TABLE: Final = "shoal_events"
@@ -35,6 +36,9 @@ COLUMNS: Final = {
 }
 """The name and the type of each column, in the order of a row's values."""
 
+Row = tuple[Any, ...]
+"""The values of an event's columns. Times are microseconds since 1970."""
+
 FIND_COLUMNS: Final = (
     "SELECT attname::text, format_type(atttypid, atttypmod) "
     "FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0"
@@ -50,6 +54,7 @@ class Table:
         parts = name.split(".")
         if len(parts) > 2 or not all(p.isprintable() and 0 < len(p.encode()) <= NAME_BYTES for p in parts):
             raise ValueError(f"write the table as NAME or SCHEMA.NAME, each with 1 to {NAME_BYTES} bytes")
+        self.schema, self.bare_name = parts[0] if len(parts) == 2 else None, parts[-1]
         self.name = ".".join('"' + part.replace('"', '""') + '"' for part in parts)
 
     @property
@@ -67,17 +72,8 @@ class Table:
     def insert(self) -> str:
         """Insert the rows that the table lacks. The statement takes an array for each column."""
         names = ", ".join(f'"{name}"' for name in COLUMNS)
-        arrays = ", ".join(
-            f"${number}::{'bigint' if kind == _TIME else kind}[]"
-            for number, kind in enumerate(COLUMNS.values(), 1)
-        )
-        # Seconds and microseconds are converted separately, because a double would round distant times.
-        time = "to_timestamp({0} / 1000000) + {0} % 1000000 * interval '1 microsecond'"
-        values = ", ".join((time if kind == _TIME else "{0}").format(f"e.{n}") for n, kind in COLUMNS.items())
-        return (
-            f"INSERT INTO {self.name} ({names}) SELECT {values} FROM unnest({arrays}) AS e ({names}) "  # noqa: S608 - the name is quoted
-            f"ON CONFLICT ({KEY}) DO NOTHING"
-        )
+        arrays = ", ".join(f"${number}::{kind}[]" for number, kind in enumerate(COLUMNS.values(), 1))
+        return f"INSERT INTO {self.name} ({names}) SELECT * FROM unnest({arrays}) ON CONFLICT ({KEY}) DO NOTHING"  # noqa: S608 - the name is quoted
 
 
 def missing_columns(found: Mapping[str, str]) -> list[str]:
@@ -85,7 +81,7 @@ def missing_columns(found: Mapping[str, str]) -> list[str]:
     return [f"{name} {kind}" for name, kind in COLUMNS.items() if found.get(name) != kind]
 
 
-def to_rows(events: Sequence[Event]) -> tuple[list[tuple[Any, ...]], dict[int, str]]:
+def to_rows(events: Sequence[Event]) -> tuple[list[Row], dict[int, str]]:
     """Return the rows of the events that PostgreSQL can store, and the reason for each other event by position."""
     rows, refused = [], {}
     for event in events:
@@ -96,8 +92,8 @@ def to_rows(events: Sequence[Event]) -> tuple[list[tuple[Any, ...]], dict[int, s
     return rows, refused
 
 
-def _row(event: Event) -> tuple[Any, ...]:
-    event_id, data, content_type = event.event_id, event.data_raw, event.content_type or JSON
+def _row(event: Event) -> Row:
+    event_id, data, content_type = unpack(event.id_raw), event.data_raw, event.content_type or JSON
     # Ids and positions repeat between stores and after a restore, so the fingerprint covers the content too.
     identity = f"{event.stream_id}\0{event_id}\0{event.position}\0{event.event_type}\0".encode()
     return (
