@@ -165,12 +165,21 @@ def test_trouble_on_the_server_parks_nothing(state, kind):
 
 
 async def test_outputs_create_a_table_together_and_again_after_it_is_dropped(url, database):
+    async def table_id():
+        target = create_target(url, ORIGIN)
+        try:
+            return await target.connect()
+        finally:
+            await target.close()
+
     await asyncio.gather(*(send(url, event(position)) for position in (1, 2, 3)))
     assert await column(database, "position") == [1, 2, 3]
+    first_id = await table_id()
     async with connected(url) as target:
         await database.execute("DROP TABLE shoal_events")
-        with pytest.raises(Outage, match="created again"):
+        with pytest.raises(Outage, match="filled again"):
             await target.send([event(4)])
+    assert await table_id() == await table_id() != first_id
     await send(url, event(4))
     assert await column(database, "position") == [4]
 

@@ -74,14 +74,15 @@ class Influxdb:
         scheme = "https" if server.tls else "http"
         self._url = URL.build(scheme=scheme, host=server.host, port=server.port, path=route, query=query)
 
-    async def connect(self) -> None:
-        """Check the credentials and the database with a write that has no points."""
+    async def connect(self) -> str:
+        """Check the credentials and the database with an empty write. Return the database's address as its id."""
         tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else True
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), headers=self._headers)
         status, message = await self._post(_compress(()))
         if status != HTTPStatus.NO_CONTENT and "requires points" not in message:  # InfluxDB 2 may say so.
             failure = failure_of(status, message)
             raise WrongSetup(f"{failure}; check the URL") if isinstance(failure, Refused) else failure
+        return str(self._url)
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
         """Write a point for each event."""

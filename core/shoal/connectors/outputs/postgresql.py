@@ -17,6 +17,7 @@ from shoal.connectors.outputs.postgresql_table import (
     COLUMNS,
     DEFAULT_TABLE,
     FIND_COLUMNS,
+    FIND_ID,
     KEY,
     Row,
     Table,
@@ -86,8 +87,8 @@ class Postgresql:
             raise ValueError("sslrootcert needs sslmode=verify-full or sslmode=verify-ca")
         self._table = Table(options.get("table", DEFAULT_TABLE))
 
-    async def connect(self) -> None:
-        """Connect, create the table if it is missing, and check its columns, its key and the user's rights."""
+    async def connect(self) -> str:
+        """Create the table if it is missing, check its columns, its key and the user's rights, and return its id."""
         try:
             await asyncio.to_thread(import_module, "asyncpg")
         except ImportError:
@@ -109,9 +110,11 @@ class Postgresql:
                         f"the table {self._table.name} lacks the columns {', '.join(missing)}: {_OTHER_TABLE}"
                     )
                 await connection.execute(self._table.insert, *[[]] * len(COLUMNS))
+                table_id: str = await connection.fetchval(FIND_ID, self._table.name)
                 await connection.execute("COMMIT")
         except Refused as error:  # No event was sent, so none can be the cause.
             raise WrongSetup(f"{error}; check the database and the table") from None
+        return table_id
 
     def _tls_context(self) -> ssl.SSLContext | None:
         """Return the context for `sslmode`. Blocks. asyncpg would read certificate files on the event loop."""
@@ -212,7 +215,7 @@ def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
     if remedy := _REMEDIES.get(state):
         return WrongSetup(f"{message}; {remedy}")
     if state == "42P01" and not error.get("internal_query"):
-        return Outage(f"{message}; the table is created again, without the events that were already sent")
+        return Outage(f"{message}; the table is created and filled again")
     if state == "08P01":  # PgBouncer uses this code for most errors, including a failed login.
         return Outage(f"{message}; if this repeats, check the user, the password and the database")
     if state.startswith(_TEMPORARY):

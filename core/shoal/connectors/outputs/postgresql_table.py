@@ -43,6 +43,8 @@ FIND_COLUMNS: Final = (
     "SELECT attname::text, format_type(atttypid, atttypmod) "
     "FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0"
 )
+FIND_ID: Final = "SELECT concat_ws('/', system_identifier, current_database(), to_regclass($1)::oid) FROM pg_control_system()"
+"""The id changes if the table or the server is replaced, but not if a standby takes over."""
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 
@@ -73,7 +75,9 @@ class Table:
         """Insert the rows that the table lacks. The statement takes an array for each column."""
         names = ", ".join(f'"{name}"' for name in COLUMNS)
         arrays = ", ".join(f"${number}::{kind}[]" for number, kind in enumerate(COLUMNS.values(), 1))
-        return f"INSERT INTO {self.name} ({names}) SELECT * FROM unnest({arrays}) ON CONFLICT ({KEY}) DO NOTHING"  # noqa: S608 - the name is quoted
+        return (
+            f"INSERT INTO {self.name} ({names}) SELECT * FROM unnest({arrays}) ON CONFLICT ({KEY}) DO NOTHING"  # noqa: S608 - the name is quoted
+        )
 
 
 def missing_columns(found: Mapping[str, str]) -> list[str]:
