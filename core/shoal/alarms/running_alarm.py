@@ -13,6 +13,7 @@ import msgspec
 
 from shoal.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
 from shoal.alarms.event_probes import SilenceProbe, ValueProbe
+from shoal.alarms.notice_ids import marked_id
 from shoal.alarms.notify.outbox import Outbox, Source
 from shoal.alarms.notify.targets import hide_secrets
 from shoal.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, Sources
@@ -189,7 +190,8 @@ class RunningAlarm:
         self._outbox.wake()
 
     def _notice(self, status: Status, subject: str, message: str) -> Notice:
-        return Notice(str(uuid4()), status, subject, message, timestamp(self._clock.wall().epoch_us))
+        notice_id = marked_id(str(uuid4()), self._store.name, self._store.history)
+        return Notice(notice_id, status, subject, message, timestamp(self._clock.wall().epoch_us))
 
     def _notification(self, notice: Notice) -> Notification:
         text = f"[{notice.state}] {self.name}: {notice.message}"

@@ -1,4 +1,4 @@
-"""Publishes a notification as JSON with QoS 1, using MQTT 5 or else 3.1.1. All calls block."""
+"""The MQTT client of alarms and connectors, and the publishing of notifications. It uses MQTT 5, or else 3.1.1."""
 
 from __future__ import annotations
 
@@ -7,20 +7,26 @@ import socket
 from collections.abc import Callable
 from contextlib import closing
 from math import ceil
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import msgspec
-from paho.mqtt.client import Client
+from paho.mqtt.client import Client, ConnectFlags
 from paho.mqtt.enums import CallbackAPIVersion, MQTTErrorCode, MQTTProtocolVersion
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
 from shoal.alarms.notify.attempt import Attempt, NotDelivered, Outcome, TooLate, verifying_context
 from shoal.alarms.notify.targets import Server, Topic
 from shoal.alarms.views import Notification
 
+RECEIVE_MAXIMUM: Final = 1_000
+"""How many unacknowledged messages a broker may send. The default of most brokers is too low for group commit."""
+
+_NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _UNSUPPORTED_VERSION: Final = 0x84
-_ABOUT_THE_MESSAGE: Final = ("Packet too large", "Payload format invalid")
-_CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
+ABOUT_THE_MESSAGE: Final = ("Packet too large", "Payload format invalid")
+CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
 
 
 class ConnectionEnded(NotDelivered):
@@ -31,14 +37,35 @@ class ConnectionEnded(NotDelivered):
         self.reason = reason
 
 
+class Session(NamedTuple):
+    """A session at the broker. A connection resumes it if it is `persistent`, and otherwise discards it."""
+
+    client_id: str
+    persistent: bool
+
+
+def new_client_id() -> str:
+    """Return a random client id of 23 letters and digits, which is the most that every broker must accept."""
+    return f"shoal{secrets.token_hex(9)}"
+
+
 class Connection(Client):
     """An MQTT client that enforces the limits of an `Attempt`. Plain paho accepts packets of up to 256 MB."""
 
-    def __init__(self, version: MQTTProtocolVersion, attempt: Attempt) -> None:
-        # Brokers must accept client ids of up to 23 letters and digits. The id is random, because a broker disconnects
-        # a client when another client connects with the same id.
-        client_id = f"shoal{secrets.token_hex(9)}"
-        super().__init__(CallbackAPIVersion.VERSION2, client_id, protocol=version, reconnect_on_failure=False)
+    def __init__(self, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> None:
+        super().__init__(
+            CallbackAPIVersion.VERSION2,
+            session.client_id,
+            clean_session=None if version == MQTTProtocolVersion.MQTTv5 else not session.persistent,
+            protocol=version,
+            reconnect_on_failure=False,
+            manual_ack=True,
+        )
+        self.max_inflight_messages = 0  # callers limit this themselves, once they know the broker's limit
+        self.session_present = False
+        self.broker_limits: Properties | None = None
+        self.outgoing: bytearray | None = None
+        self._incoming = bytearray()
         self._attempt = attempt
         self._disconnect_reasons: list[ReasonCode] = []
         self.on_disconnect = lambda _client, _data, flags, reason, _properties: (
@@ -65,38 +92,77 @@ class Connection(Client):
             self.disconnect()
             connection.close()
 
+    def handle(self, packet: bytes, hint: str) -> None:
+        """Process a whole packet that the caller has read. Raises NotDelivered as `read_until` does.
+
+        A caller that does the I/O itself first sets `outgoing`, where paho then puts the bytes to send.
+        """
+        self._incoming[:] = packet
+        self.read_until(lambda: not self._incoming, hint)
+        if self._disconnect_reasons:
+            raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
+        if self.socket() is None:
+            raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+
     def _sock_recv(self, bufsize: int) -> bytes:
-        return self._attempt.receive(cast("socket.socket", self.socket()), bufsize)
+        if self.outgoing is None:
+            return self._attempt.receive(cast("socket.socket", self.socket()), bufsize)
+        if not self._incoming:
+            raise BlockingIOError
+        received = bytes(self._incoming[:bufsize])
+        del self._incoming[:bufsize]
+        return received
+
+    def _sock_send(self, buf: bytes | bytearray) -> int:
+        if self.outgoing is None:
+            return super()._sock_send(buf)
+        self.outgoing += buf
+        return len(buf)
 
 
-def connect(server: Server, attempt: Attempt) -> Connection:
-    """Connect to the broker and return the connection, which the caller must close.
+def connect(server: Server, attempt: Attempt, session: Session | None = None) -> Connection:
+    """Connect to the broker and return the connection, which the caller must close. Blocks.
 
     Raises NotDelivered, OSError.
     """
+    # The default id is random, because a broker disconnects a client when another client connects with the same id.
+    session = session or Session(new_client_id(), persistent=False)
     timeout_s = attempt.left_s()
     try:
-        return _connect(server, MQTTProtocolVersion.MQTTv5, attempt)
+        return _connect(server, MQTTProtocolVersion.MQTTv5, attempt, session)
     except ConnectionEnded as error:  # many brokers without MQTT 5 close the connection without a reason code
         if error.reason is not None and error.reason.value != _UNSUPPORTED_VERSION:
             raise
     except TooLate:  # some brokers without MQTT 5 ignore the CONNECT packet that they cannot parse
         pass
     attempt.allow(timeout_s)
-    return _connect(server, MQTTProtocolVersion.MQTTv311, attempt)
+    return _connect(server, MQTTProtocolVersion.MQTTv311, attempt, session)
 
 
-def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt) -> Connection:
+def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, session: Session) -> Connection:
     reasons: list[ReasonCode] = []
-    connection = Connection(version, attempt)
+    connection = Connection(version, attempt, session)
     connection.connect_timeout = attempt.left_s()
-    connection.on_connect = lambda _client, _data, _flags, reason, _properties: reasons.append(reason)
+
+    def on_connect(
+        _client: Client, _data: object, flags: ConnectFlags, reason: ReasonCode, limits: Properties | None
+    ) -> None:
+        connection.session_present, connection.broker_limits = flags.session_present, limits
+        reasons.append(reason)
+
+    connection.on_connect = on_connect
     if server.user:
         connection.username_pw_set(server.user, server.password or None)
     if server.tls:
         connection.tls_set_context(verifying_context())
     # In paho 2.1, the keepalive is also the timeout of the TLS handshake.
-    connection.connect(server.host, server.port, keepalive=ceil(attempt.left_s()))
+    keepalive_s = ceil(attempt.left_s())
+    if session.persistent and version == MQTTProtocolVersion.MQTTv5:
+        properties = Properties(PacketTypes.CONNECT)
+        properties.SessionExpiryInterval, properties.ReceiveMaximum = _NEVER_EXPIRES, RECEIVE_MAXIMUM
+        connection.connect(server.host, server.port, keepalive_s, clean_start=False, properties=properties)
+    else:
+        connection.connect(server.host, server.port, keepalive_s)
     try:
         connection.read_until(lambda: bool(reasons), "check the scheme and the port")
     except BaseException:
@@ -109,13 +175,13 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt) -> 
 
 
 def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:
-    """Publish a notification, and wait for the broker's acknowledgement. Raises NotDelivered, OSError."""
+    """Publish a notification at QoS 1, and wait for the broker's acknowledgement. Raises NotDelivered, OSError."""
     reasons: list[ReasonCode] = []
     with closing(connect(target.server, attempt)) as connection:
         connection.on_publish = lambda _client, _data, _id, reason, _properties: reasons.append(reason)
         connection.publish(target.name, msgspec.json.encode(notification), qos=1)
         try:
-            connection.read_until(lambda: bool(reasons), _CLOSED_ON_PUBLISH)
+            connection.read_until(lambda: bool(reasons), CLOSED_ON_PUBLISH)
         except ConnectionEnded as error:
             if error.reason is None:
                 raise
@@ -124,4 +190,4 @@ def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outc
         return Outcome("delivered")
     name = str(reasons[0])
     problem = f"the broker refused the message for this topic: {name.lower()}"
-    return Outcome("refused" if name in _ABOUT_THE_MESSAGE else "failed", problem)
+    return Outcome("refused" if name in ABOUT_THE_MESSAGE else "failed", problem)

@@ -1,0 +1,140 @@
+"""Runs a connection of the MQTT client on the event loop, with keep-alive."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import threading
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Final, cast
+
+from paho.mqtt.enums import MQTTProtocolVersion
+
+from shoal.alarms.notify.attempt import TOO_LATE, Attempt, TooLate
+from shoal.alarms.notify.mqtt import Connection, ConnectionEnded, Session, connect
+from shoal.alarms.notify.targets import Server
+from shoal.base.futures import resolve
+from shoal.connectors.mqtt.packets import Message, PacketReader
+
+SILENCE_S = 30.0
+"""A broker that responds to nothing for this long, not even to pings, counts as unreachable."""
+
+_PING: Final = b"\xc0\0"
+_WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
+
+class Link:
+    """An open connection. The methods of `client` only queue packets, which `flush` then sends."""
+
+    def __init__(self, client: Connection, max_payload_bytes: int) -> None:
+        self.client = client
+        self.is_version_5 = client.protocol == MQTTProtocolVersion.MQTTv5
+        self._outgoing = client.outgoing = bytearray()
+        self._socket = cast("socket.socket", client.socket())
+        self._socket.setblocking(False)  # noqa: FBT003
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._reader = PacketReader(max_payload_bytes, has_properties=self.is_version_5)
+        self._loop = asyncio.get_running_loop()
+        client.on_socket_close = lambda *_: self._loop.remove_writer(self._socket.fileno())
+        self._ping()
+
+    def limit(self, name: str, default: int) -> int:
+        """Return a limit that the broker has announced, by the name of its MQTT 5 property."""
+        return getattr(self.client.broker_limits, name, None) or default
+
+    async def receive(self, hint: str) -> list[Message]:
+        """Wait for bytes, and return the messages in them. Other packets go to the client's callbacks.
+
+        Raises NotDelivered, with `hint` if the broker disconnects without a reason, and OSError.
+        """
+        await asyncio.sleep(0)  # a fast broker must not keep other tasks from running
+        while (received := self._read()) is None:
+            readable = self._loop.create_future()
+            self._loop.add_reader(self._socket.fileno(), resolve, readable, None)
+            try:
+                async with asyncio.timeout(SILENCE_S):
+                    await readable
+            except TimeoutError:
+                raise TooLate(TOO_LATE) from None
+            finally:
+                self._loop.remove_reader(self._socket.fileno())
+        if not received:
+            raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+        messages = []
+        for packet in self._reader.feed(received):
+            if isinstance(packet, Message):
+                messages.append(packet)
+            else:
+                self.client.handle(packet, hint)
+        return messages
+
+    def _read(self) -> bytes | None:
+        try:
+            return self._socket.recv(1 << 16)
+        except _WOULD_BLOCK:
+            return None
+        except ConnectionError:
+            return b""
+
+    def flush(self) -> None:
+        """Send the queued packets, and continue in the background if the socket is full."""
+        if self._socket.fileno() < 0:
+            return
+        try:
+            while self._outgoing:
+                del self._outgoing[: self._socket.send(self._outgoing[: 1 << 16])]
+        except _WOULD_BLOCK:
+            self._loop.add_writer(self._socket.fileno(), self.flush)
+            return
+        except OSError:  # `receive` reports the lost connection, after the bytes that may give the reason
+            self._outgoing.clear()
+        self._loop.remove_writer(self._socket.fileno())
+
+    def _ping(self) -> None:
+        """Ping regularly, also while nothing is read, so that the broker does not give up on a slow store."""
+        if not self._outgoing:
+            self._outgoing += _PING
+            self.flush()
+        self._timer = self._loop.call_later(
+            self.limit("ServerKeepAlive", self.client.keepalive) / 2, self._ping
+        )
+
+    def close(self) -> None:
+        """Disconnect without waiting for the broker."""
+        self._timer.cancel()
+        with suppress(OSError):
+            self._socket.send(self._outgoing + b"\xe0\0")  # DISCONNECT
+        self.client.close()
+
+
+async def open_link(server: Server, session: Session | None = None, max_payload_bytes: int = 0) -> Link:
+    """Connect to a broker. The caller must close the link. Raises NotDelivered, OSError."""
+    attempt = Attempt()
+    connected: Future[Connection] = Future()
+    connected.set_running_or_notify_cancel()
+
+    def run() -> None:
+        try:
+            connected.set_result(connect(server, attempt, session))
+        except Exception as error:  # noqa: BLE001 - raised in the caller
+            connected.set_exception(error)
+
+    # In a shared pool, an unresponsive broker or name server would delay unrelated work and process exit.
+    threading.Thread(target=run, name="shoal-mqtt", daemon=True).start()
+    try:
+        return Link(await asyncio.wrap_future(connected), max_payload_bytes)
+    except asyncio.CancelledError:
+        attempt.cancel()
+        connected.add_done_callback(lambda done: done.exception() or done.result().close())
+        raise
+
+
+def remedy_for(error: Exception) -> str:
+    """Return the remedy to append to the error's message if the broker refused the login, and otherwise nothing."""
+    refused = isinstance(error, ConnectionEnded) and str(error.reason) in {
+        "Not authorized",
+        "Bad user name or password",
+    }
+    return "; check the user and the password in the URL" if refused else ""

@@ -1,0 +1,53 @@
+"""Recognises messages that a broker sends again because it did not receive their acknowledgements."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Final
+
+from shoal.connectors.mqtt.packets import Message
+
+_BATCHES: Final = 3
+
+
+def digest(*parts: bytes) -> str:
+    """Return a short hash of the parts."""
+    return blake2b(b"\0".join(parts), digest_size=8).hexdigest()
+
+
+class Redeliveries:
+    """Remembers the packet ids and contents of the last few batches. It is valid for one connection.
+
+    The DUP flag alone does not mean that a message is stored, and brokers reuse packet ids. A message is therefore a
+    repeat only if it has the flag, a remembered id and the same content, and if only repeats came before it.
+    """
+
+    def __init__(self, stored: Mapping[int, str]) -> None:
+        self.recent = dict(stored)
+        self._only_repeats = True
+        self._last_id = max(stored, default=0)
+        self._batch_sizes = deque([len(stored), 0], maxlen=_BATCHES)
+
+    def is_repeat(self, message: Message) -> bool:
+        """Return whether the message was handled before, and otherwise remember it."""
+        packet_id = message.packet_id
+        if not packet_id:
+            return False
+        content = digest(message.topic, message.payload)
+        # Some brokers always take the lowest free id. With them, id 1 may belong to a new message with equal content.
+        if self._only_repeats and message.dup and packet_id != 1 and self.recent.get(packet_id) == content:
+            return True
+        if packet_id <= self._last_id:  # the broker has begun to reuse ids
+            self.recent.clear()
+        self._only_repeats, self._last_id = False, packet_id
+        self.recent[packet_id] = content
+        self._batch_sizes[-1] += 1
+        return False
+
+    def end_batch(self) -> None:
+        """Forget the messages of older batches, whose acknowledgements were sent long ago."""
+        if self._batch_sizes[-1]:
+            self.recent = dict([*self.recent.items()][-sum(self._batch_sizes) :])
+            self._batch_sizes.append(0)
