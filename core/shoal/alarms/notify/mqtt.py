@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from contextlib import closing
 from math import ceil
-from typing import Final, NamedTuple, cast
+from typing import Final, Literal, NamedTuple, cast
 
 import msgspec
 from paho.mqtt.client import Client, ConnectFlags
@@ -25,6 +25,7 @@ RECEIVE_MAXIMUM: Final = 1_000
 
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _UNSUPPORTED_VERSION: Final = 0x84
+_TOO_LARGE: Final = 0x95
 ABOUT_THE_MESSAGE: Final = ("Packet too large", "Payload format invalid")
 CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
 
@@ -103,6 +104,14 @@ class Connection(Client):
             raise ConnectionEnded("the broker closed the connection", self._disconnect_reasons[0])
         if self.socket() is None:
             raise ConnectionEnded(f"the connection to the broker was lost: {hint}")
+
+    def _handle_pubackcomp(self, cmd: Literal["PUBACK", "PUBCOMP"]) -> MQTTErrorCode:
+        # Mosquitto refuses a message above `message_size_limit` with a reason that paho does not allow in a PUBACK.
+        body = self._in_packet["packet"]
+        if body[2:3] != bytes([_TOO_LARGE]):
+            return super()._handle_pubackcomp(cmd)
+        reason = ReasonCode(PacketTypes.DISCONNECT, identifier=_TOO_LARGE)
+        return self._do_on_publish(int.from_bytes(body[:2]), reason, Properties(PacketTypes.PUBACK))
 
     def _sock_recv(self, bufsize: int) -> bytes:
         if self.outgoing is None:

@@ -1,0 +1,75 @@
+"""Counts what an MQTT input has stored after its node, the leader or the broker was killed at random moments."""
+
+from __future__ import annotations
+
+import random
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+
+import pytest
+
+from tests.support.processes.shoald import running
+from tests.support.servers.mosquitto import Mosquitto
+from tests.support.simulation.seeds import FIRST_SEED
+
+PER_ROUND = 600
+
+
+def eventually(function):
+    deadline = time.monotonic() + 90
+    while time.monotonic() < deadline:
+        with suppress(OSError):  # The cluster has no leader for a moment.
+            if result := function():
+                return result
+        time.sleep(0.02)
+    pytest.fail("the condition never held")
+
+
+def stored(node):
+    numbers, after = [], 0
+    while events := node.call("GET", f"/v1/events?after={after}&limit=5000")["events"]:
+        numbers += [each["data"]["value"] for each in events if each["stream_id"].startswith("home/")]
+        after = events[-1]["position"]
+    return numbers
+
+
+@pytest.mark.parametrize(
+    ("victim", "rounds"),
+    [("node", 1), *(pytest.param(each, 6, marks=pytest.mark.soak) for each in ("node", "leader", "broker"))],
+)
+def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds):
+    chance = random.Random(FIRST_SEED)
+    names = ("a", "b", "c") if victim == "leader" else ("a",)
+    with closing(Mosquitto()) as broker, running(tmp_path, *names) as nodes, ThreadPoolExecutor(1) as pool:
+        broker.start("persistence true")
+
+        def status():
+            return nodes[0].call("GET", "/v1/inputs")["inputs"][0]["status"]
+
+        eventually(lambda: nodes[0].call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["t/+"]}))
+        for first in range(0, rounds * PER_ROUND, PER_ROUND):
+            eventually(lambda: status()["state"] == "running")
+            leader = nodes[0]
+            if victim == "leader":
+                leader = eventually(
+                    lambda: next((n for n in nodes if n.call("GET", "/v1/node")["role"] == "leader"), None)
+                )
+            messages = [(f"t/{n % 7}", str(n)) for n in range(first, first + PER_ROUND)]
+            publishing = pool.submit(broker.publish_all, messages)
+            if victim == "broker":
+                publishing.result()
+                broker.process.terminate()  # With SIGKILL, Mosquitto itself would lose what it has not saved.
+                broker.process.wait()
+                broker.start("persistence true")
+            else:
+                moment = first + chance.randrange(20, PER_ROUND // 2)
+                eventually(lambda moment=moment: nodes[0].call("GET", "/v1/events?limit=1")["head"] > moment)
+                leader.kill()
+                leader.start()
+                publishing.result()
+        eventually(lambda: rounds * PER_ROUND - 1 in stored(nodes[0]))
+        numbers = stored(nodes[0])
+    print(f"{len(numbers) - len(set(numbers))} duplicates")
+    assert [*dict.fromkeys(numbers)] == [*range(rounds * PER_ROUND)]
+    assert len(numbers) <= (rounds + 1) * PER_ROUND

@@ -1,0 +1,202 @@
+"""From the bytes of a broker to events, without a network."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import random
+from contextlib import suppress
+
+import pytest
+from paho.mqtt.client import topic_matches_sub
+
+from shoal.alarms.notify.attempt import NotDelivered
+from shoal.connectors.definitions import InputDefinition
+from shoal.connectors.mqtt.mapping import Mapping
+from shoal.connectors.mqtt.packets import Message, PacketReader
+from shoal.connectors.mqtt.repeats import Redeliveries
+from shoal.connectors.mqtt.topics import pattern_of, without_overlaps
+from shoal.errors import InvalidRequest
+from shoal.model.encoding.strict_json import check_json
+from shoal.model.time.timestamps import parse_timestamp
+from shoal.types import Limits, timestamp
+
+NOW_US = parse_timestamp("2026-10-25T01:31:00Z", "now")
+
+
+def mapped(payload, topic=b"a/b", **options):
+    mapping = Mapping("home", InputDefinition("mqtt://h", **{"topics": ("#",), **options}), Limits())
+    return mapping.event_of(Message(topic, payload, len(payload)), b"i" * 16, NOW_US)
+
+
+@pytest.mark.parametrize(
+    ("payload", "data"),
+    [
+        (b'{"switch:0": {"apower": 4.5}}', {"switch:0": {"apower": 4.5}}),
+        (b'\xef\xbb\xbf{"a":1}\r\n', {"a": 1}),
+        (b"21.50", {"value": 21.5}),
+        (b"true", {"value": True}),
+        (b"ON", {"value": "ON"}),
+        (b"None", {"value": "None"}),
+        (b"007", {"value": "007"}),
+        (b'"ON"', {"value": "ON"}),
+        ("21 °C".encode(), {"value": "21 °C"}),
+        (b"[1, NaN]", {"value": [1, None]}),
+        (b"nan", {"value": None}),
+        (
+            b'{"a":NaN,"b":-Infinity,"c":nan,"d":1e999,"NaN":"x \\" inf"}',
+            dict.fromkeys("abcd") | {"NaN": 'x " inf'},
+        ),
+        (b'{"a":1,"a":2}', {"a": 2}),
+        (b'{"a":', {"value": '{"a":'}),
+        (b'{"a":"\\ud800"}', {"value": '{"a":"\\ud800"}'}),
+        pytest.param(b"[" * 5000 + b"]" * 5000, {"value": "[" * 5000 + "]" * 5000}, id="deep"),
+    ],
+)
+def test_text_becomes_a_json_object(payload, data):
+    stream_id, event, _ = mapped(payload)
+    assert (stream_id, event.event_type, event.content_type) == ("home/a/b", "message", None)
+    assert check_json(event.data, Limits()) == data
+
+
+@pytest.mark.parametrize("payload", [b"\xff\xd8\xff\xe0JFIF", b"\0\1\2", b'{"a":"\xe9"}'])
+def test_other_bytes_are_stored_as_binary(payload):
+    event = mapped(payload).event
+    assert (event.data, event.content_type) == (payload, "application/octet-stream")
+
+
+def test_any_payload_becomes_valid_data():
+    chance = random.Random(1)
+    pieces = [*(bytes([each]) for each in b'{}[]":,\\ 1-e.\xff\0'), b"NaN", b'"a"', b"\\ud800", b"9" * 400]
+    for _ in range(1500):
+        payload = b"".join(chance.choices(pieces, k=chance.randint(1, 7)))
+        event = mapped(payload).event
+        assert event.data == payload if event.content_type else type(check_json(event.data, Limits())) is dict
+
+
+@pytest.mark.parametrize(
+    ("value", "zone", "expected"),
+    [
+        ("2026-07-01T12:00:00", "Europe/Berlin", "2026-07-01T10:00:00.000000Z"),
+        ("2026-10-25T02:30:00", "Europe/Berlin", "2026-10-25T01:30:00.000000Z"),
+        ("2026-07-01T12:00:00", "-03:30", "2026-07-01T15:30:00.000000Z"),
+        ("2026-07-01T12:00:00+01:00", "Europe/Berlin", "2026-07-01T11:00:00.000000Z"),
+        (1782907200.25, None, "2026-07-01T12:00:00.250000Z"),
+        (1782907200250, None, "2026-07-01T12:00:00.250000Z"),
+        ("1782907200", None, "2026-07-01T12:00:00.000000Z"),
+    ],
+)
+def test_the_time_comes_from_a_nested_field(value, zone, expected):
+    payload = json.dumps({"params": {"ts": value}}).encode()
+    assert timestamp(mapped(payload, time_field="params.ts", time_zone=zone).event.occurred_us) == expected
+
+
+@pytest.mark.parametrize(
+    "value", ["2026-07-01T12:00:00", "1970-01-01T00:00:05Z", "0001-01-01T00:00+23:00", "x", 5, True, {}]
+)
+def test_a_message_with_a_bad_time_is_kept_with_a_warning(value):
+    _, event, warning = mapped(json.dumps({"t": value}).encode(), time_field="t")
+    assert event.occurred_us is None
+    assert "time of arrival" in warning
+
+
+def test_templates_name_the_stream_and_the_type():
+    stream_id, event, _ = mapped(b"1", b"tele/{3}/SENSOR", stream_template="{name}-{2}", type_template="{3}")
+    assert (stream_id, event.event_type) == ("home-{3}", "SENSOR")
+
+
+def test_empty_and_unwanted_messages_are_skipped():
+    assert mapped(b"") is mapped(b"1", exclude=("a/#",)) is mapped(b"1", b"$SYS/x") is None
+    assert mapped(b"1", b"$SYS/x", topics=("$SYS/#",)).stream_id == "home/$SYS/x"
+
+
+@pytest.mark.parametrize(
+    ("topic", "options", "reason"),
+    [
+        (b"\xff", {}, "UTF-8"),
+        (b"a\0", {}, "NUL"),
+        (b"x" * 600, {}, "at most 512"),
+        (b"a/$all", {"stream_template": "{2}"}, "only the store"),
+        (b"a", {"type_template": "{2}"}, "no level 2"),
+        (b"a", {"max_message_bytes": 1}, "has 2 bytes"),
+    ],
+)
+def test_a_message_that_cannot_be_stored_has_a_reason(topic, options, reason):
+    with pytest.raises(InvalidRequest, match=reason):
+        mapped(b"12", topic, **options)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"topics": ("a/#/b",)},
+        {"exclude": ("a+",)},
+        {"stream_template": "{topik}"},
+        {"stream_template": "${topic}"},
+        {"type_template": "{"},
+        {"time_zone": "UTC"},
+        {"time_zone": "../Mars", "time_field": "t"},
+    ],
+)
+def test_wrong_options_are_refused(options):
+    with pytest.raises(InvalidRequest) as refused:
+        mapped(b"", **options)
+    assert refused.value.pointer.startswith(f"/{next(iter(options))}")
+
+
+def test_every_wanted_topic_matches_exactly_one_subscription():
+    chance = random.Random(2)
+    topics = ["/".join(levels) for n in (1, 2, 3) for levels in itertools.product(["a", "b", "$s"], repeat=n)]
+    for _ in range(60):
+        filters = [
+            "/".join([*chance.choices(["a", "b", "+", "$s"], k=chance.randint(0, 2)), chance.choice("ab+#")])
+            for _ in range(3)
+        ]
+        subscribed, pattern = without_overlaps(filters), pattern_of(filters)
+        for topic in topics:
+            wanted = any(topic_matches_sub(each, topic) for each in filters)
+            assert bool(pattern.fullmatch(topic)) == wanted
+            assert wanted <= sum(topic_matches_sub(each, topic) for each in subscribed) <= 1
+
+
+def test_an_oversized_message_is_cut_however_the_bytes_arrive():
+    small = b"\x3b\x09\0\1t\0\7\2\1\0x"
+    stream = small + b"\x30\x84\x80\x10\0\1u\0" + b"y" * (1 << 18) + b"\xd0\0" + small
+    chance = random.Random(3)
+    for _ in range(20):
+        reader = PacketReader(10, has_properties=True)
+        cuts = sorted([0, len(stream), *chance.sample(range(20), 3), *chance.sample(range(len(stream)), 3)])
+        first, large, ping, last = (
+            each for a, b in itertools.pairwise(cuts) for each in reader.feed(stream[a:b])
+        )
+        assert first == last == Message(b"t", b"x", 1, 7, dup=True, retained=True)
+        assert (large.size, ping) == (1 << 18, b"\xd0\0")
+        assert len(large.payload) < large.size
+
+
+def test_arbitrary_bytes_never_give_more_than_they_contain():
+    chance = random.Random(4)
+    for _ in range(2000):
+        received = bytes(chance.choices(b"\0\1\2\4\x30\x32\x80\xff", k=12))
+        with suppress(NotDelivered):
+            packets = PacketReader(10, has_properties=True).feed(received)
+            assert all(each.size == len(each.payload) < 12 for each in packets if isinstance(each, Message))
+
+
+@pytest.mark.parametrize(
+    ("stored", "sent", "repeats"),
+    [
+        ([5, 6], [(5, True, b"ON"), (6, True, b"ON"), (7, True, b"ON")], [True, True, False]),
+        ([5, 6], [(5, False, b"ON"), (6, True, b"ON")], [False, False]),
+        ([5], [(5, True, b"OFF")], [False]),
+        ([1, 2], [(1, True, b"ON"), (2, True, b"ON")], [False, False]),
+        ([1, 2, 1], [(2, True, b"ON")], [False]),
+    ],
+)
+def test_a_redelivery_is_dropped_only_if_it_cannot_be_a_new_message(stored, sent, repeats):
+    before = Redeliveries({})
+    for packet_id in stored:
+        before.is_repeat(Message(b"t", b"ON", 2, packet_id))
+        before.end_batch()
+    after = Redeliveries(before.recent)
+    assert [after.is_repeat(Message(b"t", data, 2, number, dup)) for number, dup, data in sent] == repeats
