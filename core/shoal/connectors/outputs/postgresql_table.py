@@ -43,7 +43,10 @@ FIND_COLUMNS: Final = (
     "SELECT attname::text, format_type(atttypid, atttypmod) "
     "FROM pg_attribute WHERE attrelid = to_regclass($1) AND attnum > 0"
 )
-FIND_ID: Final = "SELECT concat_ws('/', system_identifier, current_database(), to_regclass($1)::oid) FROM pg_control_system()"
+FIND_ID: Final = (
+    "SELECT concat_ws('/', system_identifier, current_database(), to_regclass($1)::oid) "
+    "FROM pg_control_system()"
+)
 """The id changes if the table or the server is replaced, but not if a standby takes over."""
 
 _encode = msgspec.json.Encoder(decimal_format="number").encode
