@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import shlex
 import sys
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from tests.support.fixtures.cli import run
+from shoal_host.group import main
 from tests.support.fixtures.cluster import PATIENCE_S
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import clean_environ, free_port
@@ -56,7 +56,7 @@ def postgresql():
 
 
 async def shoal(node, line, code=0):
-    result = await asyncio.to_thread(run, *shlex.split(line), "--url", node.url)
+    result = await asyncio.to_thread(CliRunner().invoke, main, f"{line} --url {node.url}")
     assert result.exit_code == code, result.output
     return result.output
 
