@@ -21,6 +21,7 @@ from shoal.connectors.outputs.target import Origin, Outage, Refused, Target, Wro
 from shoal.connectors.views import Counts, Refusal
 from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.model.encoding.names import check_text, check_writable_stream_id
+from shoal.model.machine.sizes import row_bytes
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.store.streams.retention_holds import LOSSES, lost_events
 from shoal.store.subscriptions.output_progress import OutputFeed
@@ -28,7 +29,10 @@ from shoal.types import Event
 
 BATCH_EVENTS: Final = 1_000
 CONNECT_S: Final = 20.0
-SEND_S: Final = 120.0
+SEND_S: Final = 15.0
+SLOWEST_BYTES_PER_S: Final = 50_000
+"""A batch may take `SEND_S` plus its size at this rate. Each timeout doubles that, until the output has caught up."""
+MOST_PATIENCE: Final = 16
 LINGER_S: Final = 0.05
 """The pause after the output has caught up, so that frequent small appends share a batch and a write to the card."""
 FIRST_RETRY_S: Final = 0.1
@@ -60,6 +64,7 @@ class Output:
         self._initial = _Saved(store.head if definition.start == "now" else 0, store.head)
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
+        self._patience = 1
         self._failures = 0
         self._warn_after_ms = 0
         self._counting = asyncio.Lock()
@@ -146,7 +151,7 @@ class Output:
                 await feed.saved()
                 if activity.state != "running":
                     activity.succeeded()
-                self._failures = 0
+                self._failures, self._patience = 0, 1
                 await asyncio.sleep(LINGER_S)
                 await feed.wait()
                 continue
@@ -154,23 +159,30 @@ class Output:
             if prefix:
                 for event in events:
                     event.stream_id = prefix + event.stream_id
-            # If this batch fails, a slow link may be the cause, so the next one is smaller.
-            allowed, self._batch_events = self._batch_events, max(1, len(events) // 2)
-            refused = await self._deliver(target, events)
-            self._batch_events, self._failures = min(BATCH_EVENTS, 2 * allowed), 0
+            timeout_s = self._patience * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
+            try:
+                refused = await self._deliver(target, events, timeout_s)
+            except (Outage, WrongSetup, OSError) as error:
+                # A slow link may be the cause, so the next batch is smaller.
+                self._batch_events = max(1, len(events) // 2)
+                if isinstance(error, TimeoutError):
+                    self._patience = min(MOST_PATIENCE, 2 * self._patience)
+                await feed.saved()
+                raise
+            self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
             await feed.finish(rows, refused)
             activity.succeeded(len(events) - len(refused))
             self._warn_of(refused)
 
-    async def _deliver(self, target: Target, events: Sequence[Event]) -> Mapping[int, str]:
+    async def _deliver(self, target: Target, events: Sequence[Event], timeout_s: float) -> Mapping[int, str]:
         """Send the events, and return the reasons for those that are refused. Halve a batch that is refused whole."""
         try:
-            async with asyncio.timeout(SEND_S):
+            async with asyncio.timeout(timeout_s):
                 refused = await target.send(events)
         except Refused as error:
             if half := len(events) // 2:
-                first = await self._deliver(target, events[:half])
-                return {**first, **await self._deliver(target, events[half:])}
+                first = await self._deliver(target, events[:half], timeout_s)
+                return {**first, **await self._deliver(target, events[half:], timeout_s)}
             refused = {events[0].position: str(error)}
         return {position: self._context.activity.safe(reason) for position, reason in refused.items()}
 

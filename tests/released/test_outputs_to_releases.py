@@ -1,0 +1,37 @@
+"""An output to an earlier release keeps its events until that node is updated and its feature level is confirmed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from shoal.connectors.outputs import engine
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from tests.support.fakes.output_target import set_output, until_status
+from tests.support.fixtures.http_node import running_node
+from tests.support.processes.shoald import Shoald
+from tests.support.released.build import environ_of
+
+
+@pytest.mark.soak
+async def test_an_output_waits_for_the_update_of_its_target(
+    release: Path, tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr(engine, "SETUP_RETRY_S", 0.05)
+    old = Shoald(tmp_path / "target", environ=environ_of(release))
+    async with running_node(tmp_path / "source") as source:
+        await source.append("a", 1, 2)
+        try:
+            await old.start()
+            await set_output(source, f"shoal+{old.url}")
+            assert "update it" in (await until_status(source, state="failing", lag=2, parked=0))["last_error"]
+            await old.stop()
+        finally:
+            await old.close()
+        async with running_node(old.data_dir, {"listen": f"127.0.0.1:{old.port}"}) as target:
+            assert (
+                "needs feature level 3" in (await source.call("POST", "/v1/outputs/out/test")).body.decode()
+            )
+            assert (await target.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
+            await until_status(source, lag=0, transferred=2)

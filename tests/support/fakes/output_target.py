@@ -1,0 +1,63 @@
+"""A fake target for outputs, and helpers that set and watch an output over HTTP."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from shoal.connectors.outputs.target import Refused
+from shoal.types import Event
+from tests.support.fixtures.http_node import HttpNode
+from tests.support.waiting import TIMEOUT_S
+
+
+class FakeTarget:
+    """Records the data of events. While `failure` is set, `send` raises it.
+
+    An event whose data is in `named` is refused by its position, and one in `unnamed` fails its whole batch.
+    """
+
+    def __init__(self) -> None:
+        self.received: list[Any] = []
+        self.batches: list[int] = []
+        self.failure: Exception | None = None
+        self.named: set[Any] = set()
+        self.unnamed: set[Any] = set()
+
+    async def connect(self) -> None:
+        """Succeed even during a failure, like a server that checks permissions only when it writes."""
+
+    async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
+        self.batches.append(len(events))
+        if self.failure is not None:
+            raise self.failure
+        if any(event.data in self.unnamed for event in events):
+            raise Refused("some row is bad")
+        self.received += [event.data for event in events if event.data not in self.named]
+        return {event.position: f"{event.data} is bad" for event in events if event.data in self.named}
+
+    async def close(self) -> None:
+        """There is nothing to release."""
+
+
+async def set_output(node: HttpNode, url: str = "shoal+http://127.0.0.1:1", **fields: Any) -> None:
+    """Set the output `out`."""
+    reply = await node.call("PUT", "/v1/outputs/out", {"url": url, **fields})
+    assert reply.status == 200, reply.body
+
+
+async def until_status(node: HttpNode, **wanted: Any) -> dict[str, Any]:
+    """Wait until the status of the output `out` has these values, and return it."""
+    status: dict[str, Any] = {}
+    try:
+        async with asyncio.timeout(3 * TIMEOUT_S):
+            while not status or not wanted.items() <= status.items():
+                await asyncio.sleep(0.005)
+                status = (await node.call("GET", "/v1/outputs/out")).json["status"]
+                status = (
+                    status if isinstance(status, dict) else {}
+                )  # a problem document, while there is no leader
+    except TimeoutError:
+        raise AssertionError(f"the status stayed {status}") from None
+    return status
