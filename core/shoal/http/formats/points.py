@@ -17,7 +17,7 @@ from shoal.model.encoding.names import check_event_type, check_writable_stream_i
 from shoal.model.machine.commands import TimedEvent
 from shoal.types import Limits
 
-Lines = dict[bytes, tuple[int, TimedEvent]]
+Lines = dict[bytes | str, tuple[int, TimedEvent]]
 """The events of one stream by their ids, each with the offset of its line."""
 
 _SHOWN: Final = 10

@@ -86,14 +86,8 @@ class InfluxApi:
             verbose = query.get("verbose", "false") not in {"false", "0"}
             return _json({"version": _VERSION}) if verbose else web.Response(status=204, headers=_HEADERS)
         if path == "/health":
-            ready = context.cluster.obstacle() is None
-            health = {
-                "name": "shoal",
-                "status": "pass" if ready else "fail",
-                "checks": [],
-                "version": _VERSION,
-            }
-            return _json(health, 200 if ready else 503)
+            state, status = ("pass", 200) if context.cluster.obstacle() is None else ("fail", 503)
+            return _json({"name": "shoal", "status": state, "checks": [], "version": _VERSION}, status)
         access = await self._authorize(request, query)
         preconditions.check_known(request, ())
         if path == "/query":
