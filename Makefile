@@ -77,7 +77,7 @@ page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium
 	$(BIN)/pytest tests/page $(ARGS)
 
 .PHONY: bench-test
-bench-test: $(DEV) $(BENCH) native  ## Run every scenario of the benchmark once at a tiny size; needs etcd.
+bench-test: $(DEV) $(BENCH) native  ## Run every scenario of the benchmark once at a tiny size; needs etcd, Mosquitto and PostgreSQL.
 	$(BIN)/pytest tests/bench $(ARGS)
 
 .PHONY: firmware-test

@@ -11,6 +11,7 @@ import pytest
 from shoal_host.bench.catalogue import SCENARIOS
 from shoal_host.bench.harness.bench import Bench, Sizes
 from shoal_host.bench.report import one_line
+from shoal_host.bench.scenarios import connectors
 from shoal_host.bench.scenarios.footprint import build_large
 
 TINY = Sizes(
@@ -52,3 +53,12 @@ async def test_a_scenario_measures_all_its_rows(name: str, bench: Bench) -> None
     rows = await SCENARIOS[name].measure(bench)
     assert rows
     assert [one_line(row) for row in rows if row.problem or row.value is None] == []
+
+
+@pytest.mark.parametrize(("name", "finder"), [("mqtt-in", "_mosquitto"), ("output-postgresql", "_initdb")])
+async def test_a_row_without_its_server_says_what_to_install(
+    name: str, finder: str, bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connectors, finder, lambda: None)
+    [row] = await SCENARIOS[name].measure(bench)
+    assert "apt install" in one_line(row)

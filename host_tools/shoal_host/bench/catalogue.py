@@ -11,6 +11,7 @@ from shoal_host.bench.scenarios import (
     acks,
     backup,
     causation,
+    connectors,
     export,
     footprint,
     http,
@@ -69,6 +70,13 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario(
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows
         ),
+        Scenario("mqtt-in", "an MQTT input, compared with a bare subscriber", connectors.mqtt_in),
+        Scenario("line-protocol", "line protocol, compared with appending", connectors.line_protocol),
+        Scenario(
+            "output-postgresql", "an output to PostgreSQL, compared with COPY", connectors.to_postgresql
+        ),
+        Scenario("output-shoal", "an output to another node, compared with appending", connectors.to_shoal),
+        Scenario("output-memory", "RSS with a large and a small backlog", connectors.backlog_memory),
         Scenario("peers", "the same appends in shoal, eventsourcing and umadb", other_stores.others),
     )
 }

@@ -1,0 +1,272 @@
+"""Compares inputs and outputs with the plainest way to move the same data. Every node and server is a real process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import time
+from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+import psutil
+
+from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.processes import program, shoald
+from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most
+from shoal_host.local.children import poll
+from shoal_host.local.cluster_layout import free_port
+
+_SERIES: Final = 100
+_BATCH: Final = 5_000
+_MOST_MESSAGES: Final = 20_000
+_PATIENCE_S: Final = 900
+_SINCE_US: Final = 1_800_000_000_000_000
+_AS_NOBODY: Final = (
+    "/usr/bin/setpriv",
+    "--reuid=65534",
+    "--regid=65534",
+    "--clear-groups",
+    "--pdeathsig=keep",
+)
+Seconds = tuple[float, float]
+"""How long the connector took, and how long its baseline took."""
+
+
+async def line_protocol(bench: Bench) -> list[Row]:
+    """Measure writes in line protocol."""
+    what = "line protocol, 5,000 points in 100 series"
+    return await _compare(bench, "line-protocol", what, write_points, "appending the same events", 0.5)
+
+
+async def mqtt_in(bench: Bench) -> list[Row]:
+    """Measure how fast an input stores the messages that wait at a broker."""
+    name, what = "mqtt-in", "MQTT in, QoS 1, durable"
+    if _mosquitto() is None:
+        return [Row(name, what, problem="mosquitto is not installed (Debian: apt install mosquitto)")]
+    return await _compare(bench, name, what, receive, "paho, which only acknowledges", 0.5, _MOST_MESSAGES)
+
+
+async def to_postgresql(bench: Bench) -> list[Row]:
+    """Measure how fast an output sends a backlog to PostgreSQL."""
+    name, what = "output-postgresql", "output to PostgreSQL"
+    if _initdb() is None:
+        return [Row(name, what, problem="PostgreSQL is not installed (Debian: apt install postgresql)")]
+    return await _compare(bench, name, what, send_rows, "COPY of the same rows", 0.3)
+
+
+async def to_shoal(bench: Bench) -> list[Row]:
+    """Measure how fast an output sends a backlog to another node."""
+    what = "output to another shoal"
+    return await _compare(bench, "output-shoal", what, send_events, "appending the same events", 0.5)
+
+
+async def backlog_memory(bench: Bench) -> list[Row]:
+    """Compare the peak memory of a node that sends a large backlog with that for a tenth of it."""
+    events = bench.sizes.large_events
+    small, large = [await bench.run_job(float, peak_megabytes, count) for count in (events // 10, events)]
+    ratio = Ratio(large / small, f"a backlog of {events // 10:,}", small)
+    target = at_most("at most 10 MB more", large - small, 10)
+    what = f"RSS while an output sends {events:,} events"
+    return [Row("output-memory", what, "MB", Spread.of([large]), ratio, (target,))]
+
+
+async def _compare(
+    bench: Bench, name: str, what: str, job: Callable[..., Any], against: str, share: float, most: int = 10**9
+) -> list[Row]:
+    events = min(bench.sizes.catch_up_events, most)
+    phases = await bench.run_phases(list[float], job, events)
+    rate, other = (Spread.of(events / phase[side] for phase in phases) for side in (0, 1))
+    ratio = Ratio(Spread.of(theirs / ours for ours, theirs in phases).median, against, other.median)
+    return [
+        Row(name, what, "events/s", rate, ratio, (at_least(f"{share} of that rate", ratio.value, share),))
+    ]
+
+
+class _Node:
+    """A running shoald."""
+
+    def __init__(self, session: aiohttp.ClientSession, port: int, pid: int) -> None:
+        self._session = session
+        self.url = f"http://127.0.0.1:{port}"
+        self.process = psutil.Process(pid)
+
+    async def call(self, method: str, path: str, body: bytes | None = None) -> bytes:
+        headers = {"Content-Type": "application/json"}
+        async with self._session.request(method, self.url + path, data=body, headers=headers) as response:
+            if not response.ok:
+                raise RuntimeError(f"{method} {path}: {await response.text()}")
+            return await response.read()
+
+    async def post_s(self, path: str, bodies: Iterable[bytes]) -> float:
+        """Post each body, and return the seconds that the node took, without the time for making the bodies."""
+        took_s = 0.0
+        for body in bodies:
+            began = time.perf_counter()
+            await self.call("POST", path, body)
+            took_s += time.perf_counter() - began
+        return took_s
+
+    async def define(self, kind: str, **definition: Any) -> None:
+        await self.call("PUT", f"/v1/{kind}/bench", msgspec.json.encode(definition))
+
+    async def has(self, events: int) -> bool:
+        return bool(msgspec.json.decode(await self.call("GET", "/v1/events?limit=1"))["head"] >= events)
+
+    async def has_sent(self, events: int) -> bool:
+        [output] = msgspec.json.decode(await self.call("GET", "/v1/outputs"))["outputs"]
+        return bool(output["status"]["transferred"] >= events)
+
+
+@asynccontextmanager
+async def _node(directory: str, name: str) -> AsyncIterator[_Node]:
+    port = free_port()
+    async with shoald(Path(directory, name), port) as pid, aiohttp.ClientSession() as session:
+        yield _Node(session, port, pid)
+
+
+async def _seconds_until(done: Callable[[], Any]) -> float:
+    began = time.perf_counter()
+    async with asyncio.timeout(_PATIENCE_S):
+        await poll(done, 0.02)
+    return time.perf_counter() - began
+
+
+def _batches(events: int) -> Iterable[range]:
+    return (range(first, min(first + _BATCH, events)) for first in range(0, events, _BATCH))
+
+
+def _lines(batch: range) -> bytes:
+    line = b"weather,room=%d celsius=%d.5,count=%di %d\n"
+    return b"".join(line % (n % _SERIES, n % 30, n, _SINCE_US + n) for n in batch)
+
+
+def _append(batch: range) -> bytes:
+    """Return the body of an append with the events that `_lines` yields."""
+    streams: dict[int, list[Any]] = {}
+    for n in batch:
+        event = {"event_type": "weather", "data": {"celsius": n % 30 + 0.5, "count": n}}
+        event |= {"metadata": {"room": str(n % _SERIES)}}
+        streams.setdefault(n % _SERIES, []).append({**event, "occurred_at": _SINCE_US + n})
+    writes = [{"stream_id": f"weather,room={room}", "events": events} for room, events in streams.items()]
+    return msgspec.json.encode({"writes": writes})
+
+
+async def _fill_s(node: _Node, events: int) -> float:
+    return await node.post_s("/v1/append", map(_append, _batches(events)))
+
+
+async def write_points(directory: str, events: int) -> Seconds:
+    """Write the same events to two nodes, as points and as appends. Runs in a child process."""
+    async with _node(directory, "appends") as node:
+        theirs = await _fill_s(node, events)
+    async with _node(directory, "points") as node:
+        ours = await node.post_s("/write?precision=us", map(_lines, _batches(events)))
+        if not await node.has(events):
+            raise RuntimeError("some points were not stored")
+    return ours, theirs
+
+
+async def send_events(directory: str, events: int) -> Seconds:
+    """Fill a node, and let it send its events to another. Runs in a child process."""
+    async with _node(directory, "target") as target, _node(directory, "source") as source:
+        theirs = await _fill_s(source, events)
+        await source.define("outputs", url=f"shoal+{target.url}")
+        return await _seconds_until(lambda: target.has(events)), theirs
+
+
+async def peak_megabytes(directory: str, events: int) -> float:
+    """Return the peak RSS of a newly started node while it sends a backlog. Runs in a child process."""
+    async with _node(directory, "source") as source:
+        await _fill_s(source, events)
+    async with _node(directory, "target") as target, _node(directory, "source") as source:
+        sizes: list[int] = []
+
+        async def arrived() -> bool:
+            sizes.append(source.process.memory_info().rss)
+            return await target.has(events)
+
+        await source.define("outputs", url=f"shoal+{target.url}")
+        await _seconds_until(arrived)
+    return max(sizes) / 1e6
+
+
+def _initdb() -> str | Path | None:
+    return shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+
+
+async def send_rows(directory: str, events: int) -> Seconds:
+    """Let an output fill a table, then copy its rows into a table of the same shape. Runs in a child process."""
+    import asyncpg
+
+    port, initdb = free_port(), Path(_initdb() or "").resolve()
+    url = f"postgresql://bench@127.0.0.1:{port}/postgres"
+    # PostgreSQL refuses to run as root, and another user may be unable to enter `directory`.
+    user = _AS_NOBODY if os.geteuid() == 0 else ()
+    with TemporaryDirectory(dir="/var/tmp" if user else directory) as data:  # noqa: S108 - it is on a disk
+        if user:
+            os.chown(data, 65534, 65534)
+        creating = await asyncio.create_subprocess_exec(*user, initdb, "-NU", "bench", "-A", "trust", data)
+        await creating.wait()
+        options = [f"-D{data}", "-h127.0.0.1", f"-p{port}", "--unix_socket_directories="]
+        server = [*user, str(initdb.with_name("postgres")), *options]
+        async with program(server, port, Path(directory, "log")), _node(directory, "source") as node:
+            await _fill_s(node, events)
+            await node.define("outputs", url=url)
+            ours = await _seconds_until(lambda: node.has_sent(events))
+            database = await asyncpg.connect(url)
+            rows = [tuple(row) for row in await database.fetch("SELECT * FROM shoal_events")]
+            await database.execute("CREATE TABLE plain (LIKE shoal_events INCLUDING ALL)")
+            began = time.perf_counter()
+            for batch in _batches(events):
+                await database.copy_records_to_table("plain", records=rows[batch.start : batch.stop])
+            theirs = time.perf_counter() - began
+            await database.close()
+    return ours, theirs
+
+
+def _mosquitto() -> str | None:
+    return shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin")
+
+
+async def receive(directory: str, events: int) -> Seconds:
+    """Queue messages for paho and for a paused node, then let each take them in turn. Runs in a child process."""
+    from paho.mqtt import client as paho
+    from paho.mqtt import enums, publish
+
+    port, config = free_port(), Path(directory, "mosquitto.conf")
+    config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\nuser root\n")
+    broker = program([str(_mosquitto()), "-c", str(config)], port, config.with_suffix(".log"))
+    async with broker, _node(directory, "node") as node:
+        publish.single("sensors/ready", "1", qos=1, retain=True, hostname="127.0.0.1", port=port)
+        await node.define("inputs", url=f"mqtt://127.0.0.1:{port}", topics=["sensors/+"])
+        await _seconds_until(lambda: node.has(1))
+        seen: list[int] = []
+        plain = paho.Client(enums.CallbackAPIVersion.VERSION2, protocol=paho.MQTTv5)
+        plain.on_message = lambda _client, _data, message: seen.append(message.mid)
+        plain.connect("127.0.0.1", port, keepalive=_PATIENCE_S)
+        plain.subscribe("sensors/+", 1)
+
+        def take_s(count: int) -> float:
+            began = time.perf_counter()
+            while len(seen) < count:
+                if (code := plain.loop()) != enums.MQTTErrorCode.MQTT_ERR_SUCCESS:
+                    raise RuntimeError(paho.error_string(code))
+            return time.perf_counter() - began
+
+        take_s(1)
+        node.process.suspend()
+        try:
+            messages: list[Any] = [
+                (f"sensors/{n % _SERIES}", b'{"count":%d}' % n, 1, False) for n in range(events)
+            ]
+            publish.multiple(messages, hostname="127.0.0.1", port=port)
+            theirs = take_s(events + 1)
+        finally:
+            node.process.resume()
+        return await _seconds_until(lambda: node.has(events + 1)), theirs
