@@ -53,7 +53,7 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 class Output:
-    """An output on the leader. It implements `Connector`. Its backlog is the store, so it holds one batch at most."""
+    """An output on the leader. It implements `Connector`. Its backlog is the store, so it holds two batches at most."""
 
     def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
         self._definition = definition

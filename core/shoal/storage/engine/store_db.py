@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from functools import cache
 from itertools import chain as flatten
 from pathlib import Path
 from typing import Any, LiteralString
@@ -59,16 +60,17 @@ _EVENT_COLUMNS = (
 )
 _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
 """The row counts of the prepared INSERT statements. Powers of two cover any count with few statements."""
-_ROW = "(" + ",".join("?" * len(_EVENT_COLUMNS.split())) + ")"
-_MANY_EVENTS = {
-    n: f"INSERT INTO event ({_EVENT_COLUMNS}) VALUES {','.join([_ROW] * n)}"  # noqa: S608 - placeholders
-    for n in _BATCHES
-}
 _STATE = ("position", "epoch_us", "deleted_ids", "policies")
 _encode_policies = msgspec.msgpack.encode
 _decode_policies = msgspec.msgpack.Decoder(tuple[ArchivingPolicy, ...]).decode
 _CACHED_NAMES = 20_000
 RECLAIM_ROWS = 2_000
+
+
+@cache
+def _insert_events(columns: str, count: int) -> str:
+    row = f"({','.join('?' * len(columns.split()))})"
+    return f"INSERT INTO event ({columns}) VALUES {','.join([row] * count)}"  # noqa: S608 - placeholders
 
 
 class StoreDb:
@@ -241,16 +243,19 @@ class StoreDb:
                 self._free(change.freed)
         appended = [row for change in changes for row in change.rows]
         rows = self._with_chain(changes, appended)
+        columns = _EVENT_COLUMNS
+        # No event has its own time at feature level 1, whose files lack the column.
+        if any(row[OCCURRED_US] is not None for row in appended):
+            columns += ", occurred_us"
+            rows = [(*values, row[OCCURRED_US]) for values, row in zip(rows, appended, strict=True)]
         start = 0
         execute = self.db.connection.execute
         for size in _BATCHES:
-            sql = _MANY_EVENTS[size]
             while len(rows) - start >= size:
-                execute(sql, tuple(flatten.from_iterable(rows[start : start + size])))
+                execute(
+                    _insert_events(columns, size), tuple(flatten.from_iterable(rows[start : start + size]))
+                )
                 start += size
-        own_times = [(row[OCCURRED_US], row[POSITION]) for row in appended if row[OCCURRED_US] is not None]
-        if own_times:  # empty at feature level 1, whose files lack `occurred_us`
-            self.db.connection.executemany("UPDATE event SET occurred_us=? WHERE position=?", own_times)
         self._index_tags(appended)
         index_rows(self.db.connection, appended)
         for row in appended:

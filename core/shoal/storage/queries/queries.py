@@ -22,7 +22,7 @@ from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed, last
 from shoal.model.machine.sizes import EVENT_ROW_BYTES
 from shoal.model.machine.stored_ids import StoredId, stored_id_of
 from shoal.model.reads.query import items_of, scope_of
-from shoal.model.rows import POSITION, Row
+from shoal.model.rows import EVENT_ID, POSITION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.filters import (
@@ -68,6 +68,8 @@ The limit counts positions rather than index entries, because the indexes also l
 The `next` cursor would otherwise reveal how many such events exist.
 """
 
+IDS_AT_ONCE = 128
+
 
 def head(connection: apsw.Connection, stream_id: str) -> Head | None:
     """Return a stream's head as stored in the file, or None if the stream is unknown."""
@@ -98,12 +100,18 @@ def stored_ids(
         return {}
     number, visible_from = stream
     found: dict[bytes | str, StoredId] = {}
-    sql = f"SELECT ?, {fields(connection)} FROM event e JOIN type t ON t.id = e.type WHERE e.event_id=? AND e.stream=?"  # noqa: S608
-    for event_id in event_ids:
-        row = connection.execute(sql, (stream_id, event_id, number)).fetchone()
-        if row is not None:
-            found[event_id] = stored_id_of(row)
-        elif visible_from and (removed := removed_event(connection, number, event_id)) is not None:
+    for start in range(0, len(event_ids), IDS_AT_ONCE):
+        some = event_ids[start : start + IDS_AT_ONCE]
+        # Pad with NULL to a power of two, so that a few prepared statements cover every count.
+        size = 1 << (len(some) - 1).bit_length()
+        rows = connection.execute(
+            f"SELECT ?, {fields(connection)} FROM event e INDEXED BY event_by_id JOIN type t ON t.id = e.type "  # noqa: S608
+            f"WHERE e.stream=? AND e.event_id IN ({','.join('?' * size)})",
+            (stream_id, number, *some, *[None] * (size - len(some))),
+        )
+        found.update((row[EVENT_ID], stored_id_of(row)) for row in rows)
+    for event_id in event_ids if visible_from else ():
+        if event_id not in found and (removed := removed_event(connection, number, event_id)) is not None:
             found[event_id] = removed
     return found
 

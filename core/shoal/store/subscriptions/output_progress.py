@@ -48,6 +48,7 @@ class OutputFeed:
         self._replays_wanted = True
         self._replaying: dict[int, int] = {}
         self._saving: asyncio.Future[object] | None = None
+        self._reading: asyncio.Task[None] | None = None
         self._woken = asyncio.Event()
 
     async def next(self, count: int) -> list[Row]:
@@ -62,7 +63,11 @@ class OutputFeed:
             if rows:
                 self._replays_wanted = True
                 return rows
+        if self._reading is not None:
+            await self._reading
         rows = await self._source.next(count)
+        # Read the next batch of a backlog while this one is being sent.
+        self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
         # Save the progress over events of other streams rarely, so that an idle output does not wear the card.
         if not rows and self._source.scanned - self._checkpoint >= ADVANCE:
             await self.finish([], {})
@@ -105,8 +110,9 @@ class OutputFeed:
     def close(self) -> None:
         """Stop listening. If the last outcome is not saved after all, its events are sent again."""
         self._source.close()
-        if self._saving is not None and not self._saving.cancel():
-            self._saving.exception()  # retrieve the exception, or asyncio would log it
+        for work in (self._saving, self._reading):
+            if work is not None and not work.cancel() and not work.cancelled():
+                work.exception()  # retrieve the exception, or asyncio would log it
 
 
 class OutputProgress:

@@ -59,11 +59,11 @@ class Source:
 
     async def next(self, count: int) -> list[Row]:
         """Return up to `count` further matching rows, or [] if there are none yet. Raises Timeout, ShuttingDown."""
-        await self._fill(count)
+        await self.fill(count)
         return [self._ahead.popleft() for _ in range(min(count, len(self._ahead)))]
 
-    async def _fill(self, count: int) -> None:
-        """Read the next matching rows into `_ahead`, if there are any."""
+    async def fill(self, count: int) -> None:
+        """Read ahead, unless rows are already buffered. Do not call this while `next` is running."""
         memory = self._context.memory
         self.stop_listening()
         if self._ahead and memory.deletes != self._deletes:
