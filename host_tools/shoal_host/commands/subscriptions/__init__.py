@@ -1,1 +1,1 @@
-"""The commands that consume, watch and manage subscriptions."""
+"""The commands that consume, watch and manage subscriptions, and those of inputs and outputs."""
