@@ -59,7 +59,9 @@ def copy(stream_id="s", event_id="1", **fields):
     } | fields
 
 
-async def test_every_kind_of_event_arrives_unchanged_and_in_the_order_of_the_store(shared_node, server, central):
+async def test_every_kind_of_event_arrives_unchanged_and_in_the_order_of_the_store(
+    shared_node, server, central
+):
     events = [
         NewEvent("plain", {"exact": Decimal("0.1000000000000000000001"), "nul": "\0"}, {"m": 1}, ["x", "y"]),
         NewEvent("null", None, event_id="own id"),
@@ -187,6 +189,16 @@ async def test_a_target_that_was_replaced_gets_everything_again(server, central)
     await central.call("PUT", f"/v1/stores/{central._store}")
     await until_status(server, state="running", lag=0)
     assert await events_of(central, "data") == [(1,), (2,), (3,)]
+
+
+async def test_an_event_beyond_the_limits_of_the_target_is_parked_and_the_others_arrive(server, tmp_path):
+    await server.append("a", 1, [[[[[[2]]]]]], "x" * 5_000, 4)
+    async with running_node(tmp_path, {"limits.depth": 4, "limits.event_bytes": 4_096}) as strict:
+        await set_output(server, url_of(strict))
+        status = await until_status(server, lag=0, parked=2)
+        assert "nested too deeply" in status["refusals"][0]["reason"]
+        assert await events_of(strict, "data") == [(1,), (4,)]
+        await server.call("DELETE", "/v1/outputs/out")
 
 
 async def test_an_output_into_its_own_store_is_reported(server):

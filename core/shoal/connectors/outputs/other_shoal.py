@@ -53,11 +53,13 @@ class OtherShoal:
     async def connect(self) -> str:
         """Send an empty batch, and return the history id of the other store."""
         tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else True
-        self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), auto_decompress=False)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(ssl=tls), auto_decompress=False, timeout=aiohttp.ClientTimeout()
+        )
         try:
             _, history = await self._post([])
-        except Refused:
-            raise WrongSetup(_NOT_SHOAL) from None
+        except Refused as error:
+            raise WrongSetup(f"{_NOT_SHOAL} ({error})") from None
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
         # The other node then refuses our batches if it is restored from a backup.
@@ -126,7 +128,7 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
         or isinstance(error, OtherHistory)
     ):
         return Outage(f"the target is unavailable: {detail}")
-    if isinstance(error, InvalidRequest) and (error.pointer.startswith("/") or status == 413):
+    if isinstance(error, InvalidRequest) and error.pointer[:1] in {"", "/"}:
         return Refused(detail)
     if not from_shoal:
         return WrongSetup(f"{_NOT_SHOAL} (status {status})")
