@@ -38,7 +38,7 @@ def stored(node):
     ("victim", "rounds"),
     [("node", 1), *(pytest.param(each, 6, marks=pytest.mark.soak) for each in ("node", "leader", "broker"))],
 )
-def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds):
+def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, record_property):
     chance = random.Random(FIRST_SEED)
     names = ("a", "b", "c") if victim == "leader" else ("a",)
     with closing(Mosquitto()) as broker, running(tmp_path, *names) as nodes, ThreadPoolExecutor(1) as pool:
@@ -48,12 +48,12 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds):
             return nodes[0].call("GET", "/v1/inputs")["inputs"][0]["status"]
 
         eventually(lambda: nodes[0].call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["t/+"]}))
+        eventually(lambda: status()["state"] == "running")
         for first in range(0, rounds * PER_ROUND, PER_ROUND):
-            eventually(lambda: status()["state"] == "running")
             leader = nodes[0]
             if victim == "leader":
                 leader = eventually(
-                    lambda: next((n for n in nodes if n.call("GET", "/v1/node")["role"] == "leader"), None)
+                    lambda: next((n for n in nodes if n.call("GET", "/v1/cluster")["leader"] == n.name), None)
                 )
             messages = [(f"t/{n % 7}", str(n)) for n in range(first, first + PER_ROUND)]
             publishing = pool.submit(broker.publish_all, messages)
@@ -68,8 +68,7 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds):
                 leader.kill()
                 leader.start()
                 publishing.result()
-        eventually(lambda: rounds * PER_ROUND - 1 in stored(nodes[0]))
-        numbers = stored(nodes[0])
-    print(f"{len(numbers) - len(set(numbers))} duplicates")
+        numbers = eventually(lambda: rounds * PER_ROUND - 1 in (found := stored(nodes[0])) and found)
+    record_property("duplicates", len(numbers) - len(set(numbers)))
     assert [*dict.fromkeys(numbers)] == [*range(rounds * PER_ROUND)]
     assert len(numbers) <= (rounds + 1) * PER_ROUND

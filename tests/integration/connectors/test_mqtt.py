@@ -164,6 +164,17 @@ async def test_messages_whose_acknowledgements_were_lost_are_not_stored_again(si
         assert (await connector.status()).skipped >= 2
 
 
+async def test_the_input_subscribes_again_after_the_broker_was_killed(site):
+    site.url = site.broker.url
+    async with site.running("a"):
+        await site.publish("a", "1", "1")
+        await site.values()
+        await asyncio.to_thread(site.broker.start)
+        await until(lambda: site.activity.error and site.activity.state == "running")
+        await site.publish("a", "1", "1")
+        assert await site.values() == [1, 1, 1, 1]
+
+
 async def test_a_half_open_connection_is_replaced(site, monkeypatch):
     async with site.running("a"):
         await site.cut_after_first_packet_id()

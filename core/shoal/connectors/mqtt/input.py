@@ -25,7 +25,7 @@ from shoal.connectors.views import Counts, Refusal
 from shoal.errors import InvalidRequest
 
 BATCH_BYTES: Final = 1 << 20
-STABLE_MS: Final = 30_000
+STABLE_MS: Final = 10_000
 """A connection that lasts this long counts as stable. Denied subscriptions are also retried at this interval."""
 
 _MESSAGE_OVERHEAD: Final = 200
@@ -75,8 +75,8 @@ class MqttInput:
         reason = error.reason if isinstance(error, ConnectionEnded) else None
         if reason == _TAKEN_OVER or (reason is None and self._short_connections >= _SUSPICIOUS):
             return (
-                f"the broker keeps closing the connection, probably because another client uses the id {client_id}: "
-                "stop any node that runs on a copy of this data, or remove the input and set it again"
+                f"the broker keeps closing the connection. Unless it is restarting, another client uses the id "
+                f"{client_id}: stop any node that runs on a copy of this data, or remove the input and set it again"
             )
         return reason_for(error) + remedy_for(error)
 
@@ -116,9 +116,9 @@ class MqttInput:
                         await queue.join()
                 if responses:
                     self._denied = _denied(asked, responses.pop())
-                    if self._denied:
+                    if self._denied and asked is self._filters:  # a retry is not reported again
                         activity.failed(_describe(self._denied))
-                    elif self._short_connections < _SUSPICIOUS:
+                    elif not self._denied and self._short_connections < _SUSPICIOUS:
                         activity.succeeded()
                 if clock.monotonic_ms() - checked_ms >= STABLE_MS:
                     checked_ms = clock.monotonic_ms()
