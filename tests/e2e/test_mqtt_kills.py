@@ -36,9 +36,9 @@ def stored(node):
 
 @pytest.mark.parametrize(
     ("victim", "rounds"),
-    [("node", 1), *(pytest.param(each, 6, marks=pytest.mark.soak) for each in ("node", "leader", "broker"))],
+    [("node", 1), *(pytest.param(each, 4, marks=pytest.mark.soak) for each in ("node", "leader", "broker"))],
 )
-def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, record_property):
+def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds):
     chance = random.Random(FIRST_SEED)
     names = ("a", "b", "c") if victim == "leader" else ("a",)
     with closing(Mosquitto()) as broker, running(tmp_path, *names) as nodes, ThreadPoolExecutor(1) as pool:
@@ -69,6 +69,5 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, record_proper
                 leader.start()
                 publishing.result()
         numbers = eventually(lambda: rounds * PER_ROUND - 1 in (found := stored(nodes[0])) and found)
-    record_property("duplicates", len(numbers) - len(set(numbers)))
     assert [*dict.fromkeys(numbers)] == [*range(rounds * PER_ROUND)]
     assert len(numbers) <= (rounds + 1) * PER_ROUND

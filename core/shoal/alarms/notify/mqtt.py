@@ -111,7 +111,7 @@ class Connection(Client):
         if body[2:3] != bytes([_TOO_LARGE]):
             return super()._handle_pubackcomp(cmd)
         reason = ReasonCode(PacketTypes.DISCONNECT, identifier=_TOO_LARGE)
-        return self._do_on_publish(int.from_bytes(body[:2]), reason, Properties(PacketTypes.PUBACK))
+        return self._do_on_publish(int.from_bytes(body[:2]), reason, Properties(PacketTypes.PUBACK))  # type: ignore[no-untyped-call]
 
     def _sock_recv(self, bufsize: int) -> bytes:
         if self.outgoing is None:
@@ -167,7 +167,7 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, ses
     # In paho 2.1, the keepalive is also the timeout of the TLS handshake.
     keepalive_s = ceil(attempt.left_s())
     if session.persistent and version == MQTTProtocolVersion.MQTTv5:
-        properties = Properties(PacketTypes.CONNECT)
+        properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
         properties.SessionExpiryInterval, properties.ReceiveMaximum = _NEVER_EXPIRES, RECEIVE_MAXIMUM
         connection.connect(server.host, server.port, keepalive_s, clean_start=False, properties=properties)
     else:

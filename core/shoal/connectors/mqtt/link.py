@@ -37,7 +37,7 @@ class Link:
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._reader = PacketReader(max_payload_bytes, has_properties=self.is_version_5)
         self._loop = asyncio.get_running_loop()
-        client.on_socket_close = lambda *_: self._loop.remove_writer(self._socket.fileno())
+        client.on_socket_close = self._stop_writing
         self._ping()
 
     def limit(self, name: str, default: int) -> int:
@@ -90,6 +90,9 @@ class Link:
             return
         except OSError:  # `receive` reports the lost connection, after the bytes that may give the reason
             self._outgoing.clear()
+        self._stop_writing()
+
+    def _stop_writing(self, *_: object) -> None:
         self._loop.remove_writer(self._socket.fileno())
 
     def _ping(self) -> None:
@@ -127,7 +130,7 @@ async def open_link(server: Server, session: Session | None = None, max_payload_
         return Link(await asyncio.wrap_future(connected), max_payload_bytes)
     except asyncio.CancelledError:
         attempt.cancel()
-        connected.add_done_callback(lambda done: done.exception() or done.result().close())
+        connected.add_done_callback(lambda done: None if done.exception() else done.result().close())
         raise
 
 

@@ -14,9 +14,8 @@ import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.strict_json import check_json
-from shoal.model.encoding.values import BINARY
 from shoal.model.time.timestamps import parse_timestamp
-from shoal.types import Limits
+from shoal.types import BINARY, Limits
 
 _STRING_OR_NAN: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)|[-+]?\b(?:nan|inf|infinity)\b', re.IGNORECASE)
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")

@@ -63,7 +63,7 @@ def _cover(first: str, second: str) -> str | None:
     """Return the narrowest filter that covers both filters, or None if no topic matches both."""
     if first.startswith("$") != second.startswith("$"):
         return None
-    levels = []
+    levels: list[str] = []
     for pair in zip_longest(first.split("/"), second.split("/")):
         if "#" in pair:
             return "/".join([*levels, "#"])
