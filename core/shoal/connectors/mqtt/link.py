@@ -115,23 +115,30 @@ class Link:
 async def open_link(server: Server, session: Session | None = None, max_payload_bytes: int = 0) -> Link:
     """Connect to a broker. The caller must close the link. Raises NotDelivered, OSError."""
     attempt = Attempt()
-    connected: Future[Connection] = Future()
+    connected: Future[Connection | Exception] = Future()
     connected.set_running_or_notify_cancel()
 
     def run() -> None:
         try:
             connected.set_result(connect(server, attempt, session))
         except Exception as error:  # noqa: BLE001 - raised in the caller
-            connected.set_exception(error)
+            connected.set_result(error)
+
+    def close_unused(done: Future[Connection | Exception]) -> None:
+        if isinstance(connection := done.result(), Connection):
+            connection.close()
 
     # In a shared pool, an unresponsive broker or name server would delay unrelated work and process exit.
     threading.Thread(target=run, name="shoal-mqtt", daemon=True).start()
     try:
-        return Link(await asyncio.wrap_future(connected), max_payload_bytes)
+        outcome = await asyncio.wrap_future(connected)
     except asyncio.CancelledError:
         attempt.cancel()
-        connected.add_done_callback(lambda done: None if done.exception() else done.result().close())
+        connected.add_done_callback(close_unused)
         raise
+    if isinstance(outcome, Exception):
+        raise outcome
+    return Link(outcome, max_payload_bytes)
 
 
 def remedy_for(error: Exception) -> str:
