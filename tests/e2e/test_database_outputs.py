@@ -56,7 +56,7 @@ def test_both_databases_get_each_event_once(tmp_path, names, kills, count):
             node.start()
         append("odd", [0.5, "\0", 1.5])
         wait_for(lambda: urlopen(f"{nodes[0].url}/write", b"sample,room=hall n=1i 5000").close() is None)  # noqa: S310 - the test's own node
-        assert wait_for(parked_when_all_is_sent) == [1, 1]
+        assert wait_for(parked_when_all_is_sent) == [1, 0]
 
         total = kills * count + 3
         query = """SELECT count(*), count(DISTINCT position) FROM "Readings" WHERE stream_id LIKE 'north/%'"""

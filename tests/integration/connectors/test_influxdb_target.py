@@ -129,11 +129,24 @@ async def test_only_the_events_with_bad_content_are_refused(server, database):
     ]
     async with connected(server.url(database)) as target:
         assert list(await target.send([*unwritable, event(5, 1)])) == [1, 2, 3, 4, 5]
-        for batch in ([event(6, "text"), event(7, 2)], [event(8, {"new": 1}), event(9, {"new": "text"})]):
-            with pytest.raises(Refused, match="field type conflict"):
-                await target.send(batch)
         assert await target.send([event(7, 2)]) == {}
     assert [row["value"] for row in server.query("SELECT value FROM sample", database)] == [1, 2]
+
+
+@pytest.mark.parametrize("name", ["value", 'a "b",c'])
+async def test_a_field_of_another_type_arrives_under_a_name_with_its_type(server, database, name):
+    data = [{name: 21.5}, {name: "ON"}, {name: True}, {name: 3}, {name: "OFF", f"{name}_string": "own"}]
+    events = [event(version, each, event_type="a b") for version, each in enumerate(data)]
+    async with connected(server.url(database)) as target:
+        with pytest.raises(Refused, match="field type conflict"):  # A new field: the output halves the batch.
+            await target.send(events)
+        for batch in (events[:1], events[1:], events):
+            assert await target.send(batch) == {}
+    data[1:3] = {f"{name}_string": "ON"}, {f"{name}_boolean": True}
+    data[4] = {f"{name}_string": "own", f"{name}_string_string": "OFF"}
+    assert server.query('SELECT * FROM "a b"', database) == [
+        {"time": NOW_US * 1000 + version, "stream": "cellar", **each} for version, each in enumerate(data)
+    ]
 
 
 async def test_points_beyond_the_retention_policy_are_refused(server, database):

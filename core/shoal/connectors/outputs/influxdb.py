@@ -29,6 +29,9 @@ _FORMS: Final = (
 )
 _ABOUT_POINTS: Final = re.compile(r"partial write|unable to parse|field type conflict|max key length")
 _TOO_OLD: Final = re.compile(r"partial write: points beyond retention policy dropped=(\d+)$")
+_CONFLICT: Final = re.compile(r'input field "(.*?)" on measurement "(.*?)" is type (\w+), already exists')
+_MAX_CONFLICTS: Final = 16
+"""Each conflict costs a request. A batch with more is halved, so that it does not time out."""
 _REMEDIES: Final = {
     401: "correct the user and the password, or the token, in the URL",
     403: "allow the user or the token to write to this database or bucket",
@@ -85,13 +88,19 @@ class Influxdb:
         return str(self._url)
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        """Write a point for each event."""
-        lines, refused = await asyncio.to_thread(to_lines, events)
-        if not lines:
-            return refused
-        status, message = await self._post(await asyncio.to_thread(_compress, lines.values()))
-        if status == HTTPStatus.NO_CONTENT:
-            return refused
+        """Write a point for each event. A field that exists with another type is sent again under another name."""
+        conflicts: set[tuple[str, ...]] = set()
+        while True:
+            lines, refused = await asyncio.to_thread(to_lines, events, conflicts)
+            if not lines:
+                return refused
+            status, message = await self._post(await asyncio.to_thread(_compress, lines.values()))
+            if status == HTTPStatus.NO_CONTENT:
+                return refused
+            found = set(_CONFLICT.findall(message.replace("\\", "")))
+            if found <= conflicts or (len(conflicts) >= _MAX_CONFLICTS and len(lines) > 1):
+                break
+            conflicts |= found
         # The first batches of a store are often too old as a whole. Halving them would take two requests per event.
         if (too_old := _TOO_OLD.search(message)) and too_old[1] == str(len(lines)):
             return refused | dict.fromkeys(

@@ -27,12 +27,17 @@ _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
 """Matches what a name cannot contain: control characters, and a backslash that would be read as an escape."""
 
 
-def to_lines(events: Sequence[Event]) -> tuple[dict[int, str], dict[int, str]]:
-    """Return the line of each event that InfluxDB can store, and the reason for each other event, by position."""
+def to_lines(
+    events: Sequence[Event], conflicts: set[tuple[str, ...]]
+) -> tuple[dict[int, str], dict[int, str]]:
+    """Return the line of each event that InfluxDB can store, and the reason for each other event, by position.
+
+    A conflict is a field, its measurement and a type that InfluxDB refused for it, with backslashes removed.
+    """
     lines, refused = {}, {}
     for event in events:
         try:
-            lines[event.position] = _line(event)
+            lines[event.position] = _line(event, conflicts)
         except ValueError as error:
             refused[event.position] = str(error)
         except OverflowError:
@@ -40,7 +45,7 @@ def to_lines(events: Sequence[Event]) -> tuple[dict[int, str], dict[int, str]]:
     return lines, refused
 
 
-def _line(event: Event) -> str:
+def _line(event: Event, conflicts: set[tuple[str, ...]]) -> str:
     time_ns = event.clock_us * 1000 + event.version % SPREAD_NS
     if abs(time_ns) > MAX_NS:
         raise ValueError("InfluxDB stores only times from September 1677 to April 2262")
@@ -53,7 +58,22 @@ def _line(event: Event) -> str:
     _add_fields(fields, "", data if isinstance(data, dict) else {"value": data})
     if not fields:  # A point needs a field.
         fields["event_id"] = f"event_id={_quote(event.event_id)}"
+    if conflicts:
+        _rename_conflicting(fields, measurement, conflicts)
     return f"{measurement}{tags} {','.join(fields.values())} {time_ns}\n"
+
+
+def _rename_conflicting(fields: dict[str, str], measurement: str, conflicts: set[tuple[str, ...]]) -> None:
+    """Add the type to the name of each field that conflicts, until the name is free."""
+    for plain, field in list(fields.items()):
+        name, value = plain, field[len(plain) + 1 :]
+        kind = "string" if value[0] == '"' else "boolean" if value in {"true", "false"} else "float"
+        while (name.replace("\\", ""), measurement.replace("\\", ""), kind) in conflicts or (
+            name != plain and name in fields
+        ):
+            name += f"_{kind}"
+        del fields[plain]
+        fields[name] = f"{name}={value}"
 
 
 def _series_tags(event: Event) -> str:
