@@ -109,7 +109,7 @@ Examples:
 @click.option(
     "--from", "start", type=click.Choice(["beginning", "now"]), help="Where to start. Default: beginning."
 )
-@click.option("--prefix", type=NAME, help="For another shoal: put this text before each stream id.")
+@click.option("--prefix", type=NAME, help="Put this text before each stream id.")
 @click.option("--table", type=NAME, help="For PostgreSQL: the table. Default: shoal_events.")
 @target_options
 def set_output(target: Target, name: str, address: str | None, *, as_json: bool, **options: Any) -> None:
