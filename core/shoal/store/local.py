@@ -9,12 +9,12 @@ from typing import Literal, Self
 
 from shoal.model.machine.payload import check_stream_id
 from shoal.store.api import Store, documented_by
+from shoal.store.copies import LocalCopies
 from shoal.store.documents import PrivateDocument, RevisedDocuments
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.causation import LocalCausation
-from shoal.store.streams.copies import LocalCopies
 from shoal.store.streams.scans import LocalScans
 from shoal.store.streams.snapshots import LocalSnapshots
 from shoal.store.streams.stream_reads import read_payloads

@@ -59,6 +59,7 @@ from shoal.store.streams.removals import (
     first_recent,
     require_cover,
 )
+from shoal.testing.memory_causation import MemoryCausation
 from shoal.testing.memory_state import Memory, MemoryCorrections, selected
 from shoal.types import (
     ANY_VERSION,
@@ -424,6 +425,7 @@ class MemoryStore:
         self._memory = Memory(name, clock)
         self.streams = MemoryStreams(self._memory, limits)
         self.snapshots = MemorySnapshots(self._memory, limits)
+        self.causation = MemoryCausation(self._memory, limits)
         self.corrections = MemoryCorrections(self._memory)
         self.retention = MemoryRetention(self._memory, limits)
 

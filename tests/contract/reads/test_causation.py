@@ -9,6 +9,11 @@ from shoal.errors import Ambiguous, InvalidRequest, NotFound
 from shoal.store.api import Store
 
 
+@pytest.fixture
+def store(any_store: Store) -> Store:
+    return any_store
+
+
 async def append(store: Store, stream: str, event_id: str, cause: object = None, **metadata: object) -> None:
     if cause is not None:
         metadata["causation_id"] = cause

@@ -19,7 +19,7 @@ from tests.support.fakes.served_subscriptions import Served, subscription_node
 
 STORE_ROUTES = [route for route in ROUTES if route.of_store]
 REQUIRED = {"/streams/{stream_id}/version_at": "?at=1", "/scavenge": "?pattern=s", "/series": "?field=n"}
-IDS = {"stream_id": "orders", "version": "0", "event_id": "id", "name": "s", "correction": "c"}
+IDS = {"stream_id": "orders", "version": "0", "event_id": "id", "id": "c", "name": "s", "correction": "c"}
 
 
 def path_of(route: Any) -> str:

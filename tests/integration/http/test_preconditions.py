@@ -24,6 +24,7 @@ IDS = {
     "stream_id": "s",
     "version": "0",
     "event_id": "id",
+    "id": "c",
     "name": "s",
     "store": "main",
     "correction": "c",

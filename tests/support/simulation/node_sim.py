@@ -310,7 +310,7 @@ def _rows(connection: Any, state: StoreState) -> dict[str, Any]:
     found = {
         table: connection.execute(f"SELECT * FROM {table} ORDER BY 1, 2").fetchall()
         for table in tables
-        if table not in {"meta", "reclaim", "deletion", "deleted_id"}
+        if table not in {"meta", "reclaim", "deletion", "deleted_id", "related_backlog"}
     }
     return {**found, "deleted_id": _known_ids(connection, state)}
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Callable
 from copy import copy
 from functools import partial
@@ -31,7 +32,7 @@ from shoal.store.common.ports import Relation, Scope
 from shoal.store.common.scan_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.scans import scan_view
-from shoal.types import MAX_VERSION, Consistency, Event, EventFilter
+from shoal.types import MAX_VERSION, Consistency, Event, EventFilter, Limits
 
 T = TypeVar("T")
 Page = tuple[list[Event], int | None]
@@ -41,15 +42,20 @@ CONCURRENT_TRACES: Final = 2
 WAITING_TRACES: Final = 1_024
 
 
-class LocalCausation(Causation):
+class InProcessCausation(Causation):
     """`shoal.store.api.Causation` in this process. Each chain, graph and page is read from one state of the store."""
 
-    def __init__(self, context: StoreContext) -> None:
-        self._context = context
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
         self._scope = Scope(system=True)
-        self._limiter = ReadLimiter(
-            "traces", running=CONCURRENT_TRACES, waiting=WAITING_TRACES, timeout_ms=context.timeout_ms
-        )
+
+    @abstractmethod
+    async def _read_barrier(self, consistency: Consistency | None) -> None:
+        """Wait until the store can serve a read with the given consistency."""
+
+    @abstractmethod
+    async def _read(self, read: Callable[[Lookups], T]) -> T:
+        """Call `read` with lookups in one state of the store."""
 
     def within(self, patterns: tuple[str, ...]) -> Self:
         """Return a view that sees only the streams that match one of `patterns`, or all if there are none."""
@@ -60,7 +66,7 @@ class LocalCausation(Causation):
     async def get_cause(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
     ) -> TracedEvent | None:
-        await self._context.read_barrier(consistency)
+        await self._read_barrier(consistency)
         try:
             return await self.cause(event_id, stream_id)
         except NotFound as error:
@@ -81,13 +87,13 @@ class LocalCausation(Causation):
         count: int | None = None,
         consistency: Consistency | None = None,
     ) -> list[Event]:
-        await self._context.read_barrier(consistency)
+        await self._read_barrier(consistency)
         return await follow(partial(self.effects_page, event_id, stream_id), 0, count)
 
     async def effects_page(self, event_id: str, stream_id: str | None, after: int, count: int) -> Page:
         """Return the effects after position `after`, without a read barrier."""
         self._check(event_id, stream_id)
-        count = page_size("count", count, self._context.limits)
+        count = page_size("count", count, self._limits)
 
         def read(lookups: Lookups) -> Page:
             low, high = effect_range(lookups, find(lookups, event_id, stream_id))
@@ -98,13 +104,13 @@ class LocalCausation(Causation):
     async def get_correlated(
         self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
     ) -> list[Event]:
-        await self._context.read_barrier(consistency)
+        await self._read_barrier(consistency)
         return await follow(partial(self.correlated_page, correlation_id), 0, count)
 
     async def correlated_page(self, correlation_id: str, after: int, count: int) -> Page:
         """Return the events of a correlation after position `after`, without a read barrier."""
-        check_text(correlation_id, self._context.limits.event_bytes, CORRELATION)
-        count = page_size("count", count, self._context.limits)
+        check_text(correlation_id, self._limits.event_bytes, CORRELATION)
+        count = page_size("count", count, self._limits)
         relation = Relation(CORRELATION, correlation_id)
         return await self._read(lambda lookups: self._page(lookups, relation, after + 1, MAX_VERSION, count))
 
@@ -118,7 +124,7 @@ class LocalCausation(Causation):
     ) -> Chain:
         self._check(event_id, stream_id)
         walk = self._walk(limit)
-        await self._context.read_barrier(consistency)
+        await self._read_barrier(consistency)
         return await self._read(lambda lookups: walk(lookups).chain(find(lookups, event_id, stream_id)))
 
     async def build_graph(
@@ -131,22 +137,36 @@ class LocalCausation(Causation):
     ) -> Graph:
         self._check(event_id, stream_id)
         walk = self._walk(limit)
-        await self._context.read_barrier(consistency)
+        await self._read_barrier(consistency)
         return await self._read(lambda lookups: walk(lookups).graph(event_id, stream_id))
 
     def _check(self, event_id: str, stream_id: str | None) -> None:
-        check_event_id(event_id, self._context.limits)
+        check_event_id(event_id, self._limits)
         if stream_id is not None:
-            check_stream_id(stream_id, self._context.limits, "stream")
+            check_stream_id(stream_id, self._limits, "stream")
 
     def _walk(self, limit: int) -> Callable[[Lookups], Walk]:
         check_range("limit", limit, 1, MAX_VERSION)
-        return partial(Walk, limit=limit, max_bytes=self._context.limits.page_bytes)
+        return partial(Walk, limit=limit, max_bytes=self._limits.page_bytes)
 
     def _page(self, lookups: Lookups, relation: Relation, low: int, high: int, count: int) -> Page:
         found = lookups.related(relation.key, relation.value, low, high)
-        rows, _ = take(islice(found, count), self._context.limits.page_bytes)
+        rows, _ = take(islice(found, count), self._limits.page_bytes)
         return [Event.of_row(row) for row in rows], None if next(found, None) is None else rows[-1][POSITION]
+
+
+class LocalCausation(InProcessCausation):
+    """Reads causation from the databases of this node."""
+
+    def __init__(self, context: StoreContext) -> None:
+        super().__init__(context.limits)
+        self._context = context
+        self._limiter = ReadLimiter(
+            "traces", running=CONCURRENT_TRACES, waiting=WAITING_TRACES, timeout_ms=context.timeout_ms
+        )
+
+    async def _read_barrier(self, consistency: Consistency | None) -> None:
+        await self._context.read_barrier(consistency)
 
     async def _read(self, read: Callable[[Lookups], T]) -> T:
         """Run `read` on a reader thread. Raises Timeout and TooBusy."""

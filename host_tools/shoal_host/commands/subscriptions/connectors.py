@@ -44,8 +44,7 @@ def output() -> None:
     epilog="""\b
 Examples:
   shoal input set home mqtt://broker.local --topic 'zigbee2mqtt/+'
-  shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' \\
-    --time-field Time --time-zone Europe/Berlin
+  shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' --time-field Time --time-zone Europe/Berlin
 """,
 )
 @_name
@@ -63,18 +62,18 @@ Examples:
     "--exclude", metavar="FILTER", type=NAME, multiple=True, help="Topic to leave out; may be repeated."
 )
 @click.option(
-    "--stream-id",
+    "--stream-template",
     "stream_template",
     metavar="TEMPLATE",
     type=NAME,
     help="Stream id, with {name}, {topic}, and {1}, {2}... for the topic's levels. Default: {name}/{topic}.",
 )
 @click.option(
-    "--event-type",
+    "--type-template",
     "type_template",
     metavar="TEMPLATE",
     type=NAME,
-    help="Event type, as for --stream-id. Default: message.",
+    help="Event type, as for --stream-template. Default: message.",
 )
 @click.option(
     "--time-field", metavar="FIELD", type=NAME, help="Field that holds the event's time, such as params.ts."

@@ -25,10 +25,10 @@ def file(tmp_path):
 def test_a_lookup_is_not_compiled_again_for_other_ids(file):
     compiled = []
     file.authorizer = lambda action, *_: compiled.append(action) or apsw.SQLITE_OK
-    queries.stored_ids(file, "cow-001", ["a"])
+    queries.stored_ids(file, "cow-001", ["a", "b", "c"])
     assert apsw.SQLITE_SELECT in compiled
     compiled.clear()
-    queries.stored_ids(file, "cow-002", ["b", "c"])
+    queries.stored_ids(file, "cow-002", ["d", "e", "f", "g"])
     assert apsw.SQLITE_SELECT not in compiled
 
 

@@ -19,7 +19,7 @@ from shoal.model.event_copies import CopiedEvent, Copies, Received
 from shoal.model.machine import payload
 from shoal.model.machine.commands import TimedEvent
 from shoal.store.common.checks import check_event_count
-from shoal.store.streams.copies import Copy
+from shoal.store.copies import Copy
 from shoal.types import JSON, Limits, NewEvent
 
 _DEPTH: Final = 3
