@@ -92,7 +92,8 @@ def decompress_stream(
     intact only when its frame has ended.
     """
     _levels(algorithm)
-    # Small inputs keep the decompressors from copying a large remainder for each piece.
+    # Split the input into small parts. A decompressor copies its unused input each time that it returns output, which
+    # would be slow with a large input.
     inputs = (
         bytes(chunk[at : at + _INPUT_BYTES]) for chunk in chunks for at in range(0, len(chunk), _INPUT_BYTES)
     )
@@ -170,7 +171,10 @@ class _NativeLz4:
 
 
 def _frames(inputs: Iterator[bytes], new: Callable[[], Any], damaged: type[Exception]) -> Iterator[bytes]:
-    """Decompress each frame with a decompressor from `new`, which raises `damaged`."""
+    """Yield the content of consecutive frames, and call `new` to create a decompressor for each frame.
+
+    `damaged` is the exception class that those decompressors raise for invalid data.
+    """
     frame = new()
     for chunk in inputs:
         data, more = chunk, True
@@ -182,7 +186,8 @@ def _frames(inputs: Iterator[bytes], new: Callable[[], Any], damaged: type[Excep
             except damaged as error:
                 raise lz4_frames.Damaged(str(error)) from None
             yield piece
-            # Only zlib hands back the input that it has not used within a frame. The others keep it.
+            # Before a frame ends, only zlib needs its unused input passed in again. The other decompressors buffer that
+            # input themselves.
             data = (frame.unused_data or b"") if frame.eof else getattr(frame, "unconsumed_tail", b"")
             more = bool(data) if frame.eof else len(piece) == _PIECE_BYTES
     if not frame.eof:

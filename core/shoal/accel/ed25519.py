@@ -33,7 +33,8 @@ def verify(message: bytes, signature: bytes, public_key: bytes) -> bool:
     if negated_key is None or s >= _ORDER:
         return False
     k = int.from_bytes(hashlib.sha512(signature[:32] + public_key + message).digest(), "little") % _ORDER
-    # The signature must begin with the point s * base - k * key. Both products share their doublings.
+    # The first half of a valid signature encodes the point s * base - k * key. One double-and-add loop computes both
+    # products.
     addends = (None, _BASE, negated_key, _add(_BASE, negated_key))
     point = (0, 1, 1, 0)
     for bit in range(252, -1, -1):

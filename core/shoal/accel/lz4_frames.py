@@ -138,7 +138,9 @@ def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
                 raise Damaged("a match lies outside its block")
             if length <= offset:
                 out += out[start : start + length]
-            else:  # The match repeats its own output. Like the lz4 library, read zeros for an offset of 0.
+            # The match overlaps the bytes being written, so they repeat. An offset of 0 yields zeros, as in the lz4
+            # library.
+            else:
                 run = out[start:] or b"\0"
                 out += (run * (length // len(run) + 1))[:length]
     except IndexError:
@@ -172,12 +174,12 @@ def _compress_block(raw: bytes) -> bytes:
 
 
 def _long_length(length: int) -> bytes:
-    """The bytes that continue a length whose four bits in the token are not enough."""
+    """Return the extra bytes that encode a length too large for the four bits in a sequence's token."""
     return b"" if length < 15 else b"\xff" * ((length - 15) // 255) + bytes([(length - 15) % 255])
 
 
 def _read_length(block: bytes, start: int) -> tuple[int, int]:
-    """The length that continues at `start`, and the position after it."""
+    """Decode the extra length bytes at `start`. Return the total length and the offset after those bytes."""
     at = start
     while block[at] == 255:
         at += 1

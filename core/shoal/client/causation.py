@@ -113,7 +113,8 @@ class RemoteCausation(Causation):
         try:
             reply = await self._transport.call(request._replace(params=params))
         except NotFound as error:
-            if not error.detail.startswith("nothing is at"):  # the router's message in every release
+            # Every release uses these words for an unknown route.
+            if not error.detail.startswith("nothing is at"):
                 raise
             raise InvalidRequest(
                 "the node's release of shoal cannot trace events: update the node"

@@ -81,7 +81,7 @@ def server_of(url: str, kind: Kind) -> Server:
         server = parse_server(url, PORTS[kind])
     except ValueError as error:
         raise InvalidRequest(str(error), pointer="/url") from None
-    # Only the part before the host is hidden, so a secret must not be anywhere else.
+    # When the URL is shown, only the credentials before the host are masked. Refuse a secret in any other part.
     parts = urlsplit(url)
     if "@" in parts.path + parts.query:
         raise InvalidRequest(f"write @ after the host as %40; {ESCAPE}", pointer="/url")
@@ -94,7 +94,7 @@ def server_of(url: str, kind: Kind) -> Server:
 
 
 def check_level(confirmed: int) -> None:
-    """Raise InvalidRequest, with the remedy, if the feature level `confirmed` has no connectors."""
+    """Raise InvalidRequest if the cluster's `confirmed` feature level is too low for connectors."""
     if confirmed < CONNECTORS:
         raise InvalidRequest(
             f"inputs and outputs need feature level {CONNECTORS}: update every node, then run "
@@ -112,11 +112,15 @@ def check_name(name: str) -> None:
 
 
 def with_secrets(definition: Definition, former: Definition | None, kind: Kind) -> Definition:
-    """Check the URL. If it hides its credentials, take them from `former`. Raises InvalidRequest."""
+    """Validate the URL, and replace masked credentials (`***`) with those of the `former` definition.
+
+    Raises InvalidRequest.
+    """
     server_of(definition.url, kind)
     if not lacks_secrets(definition.url):
         return definition
-    # Any other URL is refused, so that stored credentials cannot be sent to another server.
+    # The masked URL must equal the stored URL apart from the credentials. Otherwise a caller could have the stored
+    # credentials sent to another server.
     if former is None or lacks_secrets(former.url) or hide_secrets(former.url) != definition.url:
         raise InvalidRequest(
             "no secret is stored for this URL: give the whole URL, without ***", pointer="/url"
@@ -125,7 +129,7 @@ def with_secrets(definition: Definition, former: Definition | None, kind: Kind) 
 
 
 def destination(definition: Definition, kind: Kind) -> tuple[object, ...]:
-    """Return what identifies the other side. Credentials and TLS options are not part of that."""
+    """Return the values that identify a connector's source or target, without credentials and TLS options."""
     server, parts = server_of(definition.url, kind), urlsplit(definition.url)
     query = {key: value for key, value in parse_qs(parts.query).items() if not key.startswith(("ssl", "ca"))}
     place = (definition.table, definition.prefix) if isinstance(definition, OutputDefinition) else ()

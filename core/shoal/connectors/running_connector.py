@@ -21,7 +21,7 @@ from shoal.connectors.views import Counts, Input, Output, Refusal, Status
 from shoal.errors import ShoalError, Unavailable
 
 CONTACT_S: Final = 10.0
-"""How long a test or a removal waits for the other side."""
+"""How long testing or removing a connector waits for the remote system."""
 STATUS_S: Final = 2.0
 RETRY_FIRST_S: Final = 1.0
 RETRY_LONGEST_S: Final = 30.0
@@ -31,7 +31,10 @@ _log = logging.getLogger("shoal.connectors")
 
 
 def create(definition: Definition, context: ConnectorContext) -> Connector:
-    """Create the connector for a definition, and import its code. Blocks. Raises InvalidRequest."""
+    """Import the connector's code and create the connector. Raises InvalidRequest.
+
+    The import is slow, so call this function in a thread.
+    """
     if isinstance(definition, InputDefinition):
         from shoal.connectors.mqtt.input import MqttInput
 
@@ -61,7 +64,7 @@ class RunningConnector:
             return self._created
 
     def start(self) -> None:
-        """Start to transfer. A connector whose credentials were not restored only reports that."""
+        """Start the connector. If its credentials are missing after a restore, report a failure instead."""
         if lacks_secrets(self.definition.url):
             self.activity.failed(NOT_RESTORED)
         else:
@@ -74,19 +77,19 @@ class RunningConnector:
             await asyncio.wait([self._task])
 
     async def test(self) -> str | None:
-        """Contact the other side. Return why that failed, or None."""
+        """Try to connect to the remote system. Return the reason for a failure, or None on success."""
         if lacks_secrets(self.definition.url):
             return NOT_RESTORED
         return await self._contact(lambda connector: connector.test())
 
     async def remove(self) -> None:
-        """Release what the stopped connector holds. If the other side fails, that is logged. Raises Unavailable."""
+        """Clean up after the stopped connector. Errors of the remote system are only logged. Raises Unavailable."""
         if (reason := await self._contact(lambda connector: connector.remove())) is not None:
             _log.warning("%s could not clean up at the other side: %s", self.activity.label, reason)
 
     async def status(self) -> Status:
         """The connector's state. While the store cannot be read, the counts are the last known ones."""
-        with suppress(ShoalError, TimeoutError, ImportError):  # `run` meets the same errors, and reports them
+        with suppress(ShoalError, TimeoutError, ImportError):  # the connector's task reports these errors
             async with asyncio.timeout(STATUS_S):
                 self._counts = await (await self.connector()).status()
         safe = self.activity.safe
@@ -111,7 +114,7 @@ class RunningConnector:
         try:
             async with asyncio.timeout(CONTACT_S):
                 await action(await self.connector())
-        except Unavailable:  # this node's own trouble, so the client should retry
+        except Unavailable:  # a problem of this node, not of the remote system, so the client should retry
             raise
         except Exception as error:  # noqa: BLE001 - reported; a library's message could contain a secret
             return self._explain(error)

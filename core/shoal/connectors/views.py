@@ -10,7 +10,10 @@ from shoal.connectors.definitions import InputDefinition, OutputDefinition
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """A message that an input could not store, or an event that an output parked. `subject` is its topic or its id."""
+    """A message that an input could not store, or an event that an output parked.
+
+    `subject` is the message's topic or the event's id.
+    """
 
     subject: str
     reason: str
@@ -32,9 +35,10 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Status(Counts, frozen=True, kw_only=True):
-    """The state of a connector. `transferred`, the rate and the times (RFC 3339) begin anew with each leader.
+    """The state of a connector. Times are in RFC 3339 format.
 
-    `last_error` remains after the connector has recovered. `state` says whether the error still applies.
+    A change of leader resets `transferred`, the rate and the times. `last_error` remains after the connector has
+    recovered, and `state` says whether that error still applies.
     """
 
     state: Literal["starting", "running", "failing"]

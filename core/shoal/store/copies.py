@@ -1,7 +1,8 @@
 """Stores the events that an output of another store sends: once each, and in the order in which they were sent.
 
-An event is *known* if its stream has had its id. An *echo* is an event of this store that has come back under a longer
-stream id, because the outputs on its way added prefixes. Both are skipped, so stores can send to each other.
+An event is *known* if an event with the same id was appended to its stream before. An *echo* is an event of this store
+that has come back under a longer stream id, because the outputs that forwarded it added prefixes. Known events and
+echoes are skipped, so two stores can send to each other.
 """
 
 from __future__ import annotations
@@ -45,7 +46,10 @@ class LocalCopies:
         self._documents = documents
 
     async def expect_echoes(self, prefix: str) -> None:
-        """Record on all members that this store sends its events to another store with `prefix`, which may be empty."""
+        """Record that an output adds `prefix` to stream ids, so that events that come back are recognised.
+
+        The record is replicated to all members. `prefix` may be empty.
+        """
         known = await self._prefixes()
         if prefix not in known.value:
             await self._documents.save(
@@ -67,7 +71,8 @@ class LocalCopies:
             )
         prefixes = (await self._prefixes()).value
         refused: dict[int, str] = {}
-        # Most stores send to no other store and get only new events, so they look up ids only after a conflict.
+        # A store that sends to other stores may get its own events back, so it filters before it appends. Any other
+        # store usually gets only new events, and filters only after a conflict.
         if prefixes:
             copies = await context.read_applied(_new_ones, context.queries, copies, prefixes, refused)
         while copies:
@@ -97,7 +102,7 @@ def _new_ones(
     prefixes: Collection[str],
     refused: dict[int, str],
 ) -> list[Copy]:
-    """Return the events that are neither known nor echoes. Add those that cannot be stored to `refused`."""
+    """Return the events that this store lacks. Add the events that cannot be stored to `refused`."""
     by_stream: defaultdict[str, list[Copy]] = defaultdict(list)
     for copy in copies:
         by_stream[copy.stream_id].append(copy)
@@ -123,7 +128,7 @@ def _new_ones(
 
 
 def _origins(stream_id: str, prefixes: Collection[str]) -> list[str]:
-    """Return the streams of this store from which an event of `stream_id` may have started."""
+    """Return the original stream ids that outputs could have turned into `stream_id` by adding prefixes."""
     return [
         stream_id[at + len(prefix) :]
         for prefix in prefixes

@@ -18,7 +18,7 @@ _OWN_TYPES: Final = {"time": pa.timestamp("us", "UTC"), "version": pa.int64()}
 
 
 def write_parquet(table: EventTable, file: BinaryIO, advance: Callable[[int], object]) -> None:
-    """Write the table. Each column gets a type that holds all its values exactly, which is text if no other does."""
+    """Write the table. Each column gets a type that represents all its values exactly, with text as the fallback."""
     kinds: dict[str, set[str]] = {name: set() for name in table.columns}
     for row, _ in table.rows():
         for name, value in row.items():

@@ -24,7 +24,7 @@ from shoal.types import ANY_VERSION, Condition, Event, EventFilter, NewEvent, Qu
 
 
 class ShoalDCBRecorder(DCBRecorder):
-    """Keeps an application's events in one stream. Each has the application's tag after its own tags."""
+    """Stores an application's events in one stream, and adds the application's tag as each event's last tag."""
 
     def __init__(self, datastore: Datastore, application: str) -> None:
         self.datastore = datastore
@@ -50,7 +50,8 @@ class ShoalDCBRecorder(DCBRecorder):
         if limit is not None:
             events = list(self.datastore.read(self._selection(query), after or 0, None, limit))
             return _ReadResponse(iter(events), events[-1].position if events else None)
-        # The read stops at `head`, so a condition with this position covers every event that the caller did not get.
+        # Read only up to `head`. An append condition that the caller bases on `head` then checks every event that was
+        # appended too late for this read.
         head = self.datastore.last_position(self._layout.selection())
         return _ReadResponse(self.datastore.read(self._selection(query), after or 0, head or 0, None), head)
 
@@ -58,7 +59,7 @@ class ShoalDCBRecorder(DCBRecorder):
         return _Subscription(self, self.datastore, self.datastore.subscribe(self._selection(query), after))
 
     def _query(self, query: DCBQuery | None) -> Query:
-        """Restrict `query` to this application. A query without items matches all its events."""
+        """Restrict `query` to this application's events. An empty query matches all of those events."""
         tag = self._layout.tag
         items = [QueryItem(tuple(item.types), (*item.tags, tag)) for item in query.items] if query else []
         return Query(tuple(items) or (QueryItem(tags=(tag,)),))

@@ -21,7 +21,7 @@ _LIMITS: Final = Limits()
 
 
 class Layout:
-    """The streams of one application. `purpose` separates its other records from the events of its aggregates."""
+    """Maps one application's records to streams. Each `purpose`, such as "events", gets separate streams."""
 
     def __init__(self, application: str, purpose: str = "events") -> None:
         # Quoting removes wildcards and separators, so that no application can match the streams of another.
@@ -58,7 +58,10 @@ class Layout:
 
 
 def payload(state: bytes) -> msgspec.Raw | bytes:
-    """Mark `state` as JSON if every kind of read returns it unchanged. Any other state is stored as bytes."""
+    """Return `state` marked as JSON if it is single-line JSON without outer whitespace, or else as bytes.
+
+    Only such JSON is returned byte for byte by every kind of read.
+    """
     state = bytes(state)
     if state != state.strip() or b"\n" in state or b"\r" in state:
         return state

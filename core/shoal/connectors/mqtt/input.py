@@ -96,9 +96,10 @@ class MqttInput:
     async def _read(
         self, link: Link, former_filters: list[str], queue: asyncio.Queue[list[Message] | None]
     ) -> None:
-        """Subscribe, and queue the messages. After a failure, None follows the last of them."""
+        """Subscribe, and put the received messages into `queue`. On a failure, add None to mark the end."""
         clock, activity = self._context.clock, self._context.activity
-        # Subscribe even if the session is present, because a broker that crashed may have an older state of it.
+        # Subscribe even if the broker has resumed the session, because a broker that crashed may have lost the latest
+        # subscriptions.
         asked = self._filters
         responses = _subscribe(link, asked)
         if former_filters:
@@ -116,7 +117,8 @@ class MqttInput:
                         await queue.join()
                 if responses:
                     self._denied = _denied(asked, responses.pop())
-                    if self._denied and asked is self._filters:  # a retry is not reported again
+                    # Report only the first denial, not the retries.
+                    if self._denied and asked is self._filters:
                         activity.failed(_describe(self._denied))
                     elif not self._denied and self._short_connections < _SUSPICIOUS:
                         activity.succeeded()
@@ -133,9 +135,9 @@ class MqttInput:
             raise
 
     async def _store(self, link: Link, queue: asyncio.Queue[list[Message] | None]) -> None:
-        """Store the queued messages in batches, and acknowledge them in order. Returns at the end of the queue.
+        """Store the queued messages in batches and acknowledge them in order, until the queue yields None.
 
-        It continues after the connection has failed, because the broker does not send messages at QoS 0 again.
+        The queue is drained even after the connection has failed, because the broker never resends QoS 0 messages.
         """
         while True:
             parts = [await queue.get()]

@@ -33,13 +33,14 @@ class Mapped(NamedTuple):
 
 
 def origin_of(store: str, history: str) -> str:
-    """Return the mark that the outputs of a store put into their messages."""
+    """Return the hash that identifies a store in the `origin` field of the messages that its outputs publish."""
     return blake2b(f"{store} {history}".encode(), digest_size=8).hexdigest()
 
 
 def is_own(payload: bytes, store: str, history: str, origin: bytes) -> bool:
-    """Return whether this store published the payload. `origin` is its mark, as `origin_of` returns it."""
-    # The mark may be nested, if another store has received the message and published it again.
+    """Return whether this store published the payload. `origin` is the store's hash from `origin_of`."""
+    # Search the whole payload, because the field is nested if another store has received the message and published it
+    # again.
     if b'"origin":"%s"' % origin in payload:
         return True
     found = _NOTIFICATION.match(payload)

@@ -18,10 +18,11 @@ def digest(*parts: bytes) -> str:
 
 
 class Redeliveries:
-    """Remembers the packet ids and contents of the last few batches. It is valid for one connection.
+    """Detects redelivered messages on one connection, from the packet ids and contents of recent batches.
 
-    The DUP flag alone does not mean that a message is stored, and brokers reuse packet ids. A message is therefore a
-    repeat only if it has the flag, a remembered id and the same content, and if only repeats came before it.
+    The DUP flag alone does not prove that a message was stored, and brokers reuse packet ids. A message therefore
+    counts as a repeat only if it has the flag and matches a recent message in both id and content. All earlier messages
+    on the connection must also have been repeats.
     """
 
     def __init__(self, stored: Mapping[int, str]) -> None:

@@ -31,7 +31,10 @@ _ABOUT_POINTS: Final = re.compile(r"partial write|unable to parse|field type con
 _TOO_OLD: Final = re.compile(r"partial write: points beyond retention policy dropped=(\d+)$")
 _CONFLICT: Final = re.compile(r'input field "(.*?)" on measurement "(.*?)" is type (\w+), already exists')
 _MAX_CONFLICTS: Final = 16
-"""Each conflict costs a request. A batch with more is halved, so that it does not time out."""
+"""The limit on field type conflicts in one batch.
+
+Each conflict costs another request, so a batch with more conflicts is split in half to avoid a timeout.
+"""
 _REMEDIES: Final = {
     401: "correct the user and the password, or the token, in the URL",
     403: "allow the user or the token to write to this database or bucket",
@@ -82,13 +85,17 @@ class Influxdb:
         tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else True
         self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), headers=self._headers)
         status, message = await self._post(_compress(()))
-        if status != HTTPStatus.NO_CONTENT and "requires points" not in message:  # InfluxDB 2 may say so.
+        # InfluxDB 2 may reject the empty write with the message "requires points", which counts as success.
+        if status != HTTPStatus.NO_CONTENT and "requires points" not in message:
             failure = failure_of(status, message)
             raise WrongSetup(f"{failure}; check the URL") if isinstance(failure, Refused) else failure
         return str(self._url)
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        """Write a point for each event. A field that exists with another type is sent again under another name."""
+        """Write a point for each event.
+
+        If InfluxDB already has a field with a different type, the field is renamed and the batch is sent again.
+        """
         conflicts: set[tuple[str, ...]] = set()
         while True:
             lines, refused = await asyncio.to_thread(to_lines, events, conflicts)
@@ -101,7 +108,8 @@ class Influxdb:
             if found <= conflicts or (len(conflicts) >= _MAX_CONFLICTS and len(lines) > 1):
                 break
             conflicts |= found
-        # The first batches of a store are often too old as a whole. Halving them would take two requests per event.
+        # If every point is too old, which is common in a store's first batches, refuse them all here. Raising `Refused`
+        # would bisect the batch, at a cost of two requests per event.
         if (too_old := _TOO_OLD.search(message)) and too_old[1] == str(len(lines)):
             return refused | dict.fromkeys(
                 lines, "the event is older than InfluxDB's retention policy allows"
@@ -129,7 +137,8 @@ class Influxdb:
         try:
             problem = msgspec.json.decode(text, type=_Problem)
         except ValueError:
-            # A proxy sends HTML, and an error that quotes a long line is cut off. Only the known phrases are kept.
+            # The body is not valid JSON: it may be a proxy's HTML page, or a long error that was truncated. Return only
+            # a known error phrase from the body.
             known = _ABOUT_POINTS.search(text.decode(errors="replace"))
             return response.status, known[0] if known else ""
         return response.status, problem.message or problem.error
@@ -145,7 +154,10 @@ def _compress(lines: Iterable[str]) -> bytes:
 
 
 def failure_of(status: int, message: str) -> Outage | Refused | WrongSetup:
-    """Classify a response other than 204. Only an error that is known to be about content parks events."""
+    """Return the exception that corresponds to a response other than 204.
+
+    `Refused` makes the output park events, so it is returned only if their size or content is known to be the cause.
+    """
     reason = f"InfluxDB responded with {status}" + (f": {escape_controls(message[:300])}" if message else "")
     # Some releases of InfluxDB 2 report a partial write with the status 500.
     if status in {413, 422} or (status in {400, 500} and _ABOUT_POINTS.search(message)):

@@ -114,7 +114,7 @@ def _problem(topic: str, payload: bytes, link: Link) -> str | None:
 
 
 def _refusal(reason: ReasonCode, topic: str) -> str:
-    """Return why the broker refused a message for its content. Raises Outage or WrongSetup for other reasons."""
+    """Return the text of a refusal that the message itself caused. Other refusals raise Outage or WrongSetup."""
     text = f"the broker refused a message for the topic {topic}: {str(reason).lower()}"
     if str(reason) == "Not authorized":
         raise WrongSetup(f"{text}; allow this user to publish there")

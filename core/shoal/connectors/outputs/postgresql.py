@@ -36,10 +36,11 @@ SSL_MODES: Final = ("disable", "prefer", "require", "verify-ca", "verify-full")
 # Every statement runs in a transaction and changes only that transaction's settings, as PgBouncer requires.
 _BEGIN: Final = (
     "BEGIN ISOLATION LEVEL READ COMMITTED; "
-    # If a leader loses power, the server must soon release its rows, because the next leader sends them again.
+    # If the leader loses power during a transaction, PostgreSQL must soon release the row locks, because the next
+    # leader inserts the same rows.
     "SET LOCAL idle_in_transaction_session_timeout = '2min'; SET LOCAL tcp_keepalives_idle = 30; "
     "SET LOCAL tcp_keepalives_interval = 10; SET LOCAL tcp_keepalives_count = 6; "
-    # An attempt that the output has given up must not keep a connection while it waits for a lock.
+    # Limit lock waits, so that an abandoned attempt does not occupy a server connection indefinitely.
     "SET LOCAL lock_timeout = '15s'; "
     # An asynchronous commit could lose events that count as delivered.
     "SELECT set_config('synchronous_commit', 'on', true) WHERE current_setting('synchronous_commit') = 'off'"
@@ -58,7 +59,7 @@ _REMEDIES: Final = {
     "42P10": f"the table needs PRIMARY KEY ({KEY}); {_OTHER_TABLE}",
     "53100": "free some space on the database server's disk",
 }
-"""The remedy for each SQLSTATE that needs a person."""
+"""The remedy for each SQLSTATE error that only an operator can fix."""
 _TEMPORARY: Final = ("08", "25P03", "40", "53", "55P03", "57", "58")
 """The SQLSTATE prefixes of lost connections, timeouts, deadlocks, lack of resources and shutdowns."""
 
@@ -88,7 +89,10 @@ class Postgresql:
         self._table = Table(options.get("table", DEFAULT_TABLE))
 
     async def connect(self) -> str:
-        """Create the table if it is missing, check its columns, its key and the user's rights, and return its id."""
+        """Connect, create the table if it is missing, and return the table's id.
+
+        Also checks the table's columns and primary key, and the user's privileges.
+        """
         try:
             await asyncio.to_thread(import_module, "asyncpg")
         except ImportError:
@@ -98,7 +102,8 @@ class Postgresql:
             with _translated_errors():
                 self._connection = connection = await self._open(tls)
                 await connection.execute(f"{_BEGIN}; {_LOCK_CREATION}")
-                # The default codec takes datetimes, and would store the first and the last time as infinite.
+                # asyncpg's default codec would store the earliest and the latest possible datetime as -infinity and
+                # infinity.
                 await connection.set_type_codec(
                     "timestamptz", schema="pg_catalog", format="tuple", encoder=_since_2000, decoder=tuple
                 )
@@ -117,7 +122,10 @@ class Postgresql:
         return table_id
 
     def _tls_context(self) -> ssl.SSLContext | None:
-        """Return the context for `sslmode`. Blocks. asyncpg would read certificate files on the event loop."""
+        """Return the TLS context for `sslmode`. This reads certificate files, so call it in a thread.
+
+        Without a prepared context, asyncpg would read those files on the event loop.
+        """
         if self._ssl_mode == "disable":
             return None
         if self._ssl_mode == "verify-full" and not self._ca_file:
@@ -129,7 +137,8 @@ class Postgresql:
                 context.load_verify_locations(self._ca_file)
             except OSError:
                 raise WrongSetup("sslrootcert must name a readable PEM file on every node") from None
-        elif self._ssl_mode == "verify-ca":  # Any public authority would certify some host of an attacker.
+        # This mode ignores the host name, so with public CAs an attacker's own certificate would pass.
+        elif self._ssl_mode == "verify-ca":
             raise WrongSetup("sslmode=verify-ca needs sslrootcert: add it, or use sslmode=verify-full")
         else:
             context.verify_mode = ssl.CERT_NONE
@@ -166,7 +175,8 @@ class Postgresql:
             with _translated_errors():
                 await self._insert(connection, rows)
         except Refused:
-            # Other errors end the connection. A rollback after them could wait for a server that hangs.
+            # Roll back only after `Refused`. After any other error the connection is closed anyway, and a rollback
+            # could wait for a server that hangs.
             with _translated_errors():
                 await connection.execute("ROLLBACK")
             raise
@@ -182,7 +192,8 @@ class Postgresql:
                 table.bare_name, schema_name=table.schema, columns=list(COLUMNS), records=rows
             )
         except (asyncpg.UniqueViolationError, asyncpg.FeatureNotSupportedError):
-            # COPY is twice as fast as INSERT, but it cannot skip repeated rows or obey row-level security.
+            # Fall back to INSERT. COPY is twice as fast, but it cannot skip duplicate rows and does not support
+            # row-level security.
             await connection.execute(f"ROLLBACK; {_BEGIN}")
             await connection.execute(table.insert, *([row[n] for row in rows] for n in range(len(COLUMNS))))
         await connection.execute("COMMIT")
@@ -210,7 +221,10 @@ def _translated_errors() -> Iterator[None]:
 
 
 def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
-    """Classify the fields of an error from the server. Only an error that is known to be about content parks events."""
+    """Return the exception that corresponds to the fields of a PostgreSQL error.
+
+    `Refused` makes the output park events, so it is returned only if their content is known to be the cause.
+    """
     state, message = error["sqlstate"], f"PostgreSQL: {escape_controls(error['message'][:300])}"
     if remedy := _REMEDIES.get(state):
         return WrongSetup(f"{message}; {remedy}")
@@ -220,7 +234,8 @@ def failure_of(error: Mapping[str, Any]) -> Outage | Refused | WrongSetup:
         return Outage(f"{message}; if this repeats, check the user, the password and the database")
     if state.startswith(_TEMPORARY):
         return Outage(message)
-    # A missing partition, or a required column that the user added, would refuse every event.
+    # Class 23 also covers a missing partition, and a NOT NULL column that the user added. Those errors would affect
+    # every event, so they count as a wrong setup.
     violates_constraint = error.get("constraint_name") or error.get("column_name") in COLUMNS
     if state.startswith(("22", "54")) or (state.startswith("23") and violates_constraint):
         return Refused(message)

@@ -39,7 +39,10 @@ class Refused(Exception):
 
 
 class Origin(NamedTuple):
-    """Where the events come from: the names of the output and its store, and the value of `Store.history`."""
+    """The source of the events: the output's name, the store's name, and the id of the store's event log.
+
+    That id is `Store.history`. It changes when the store is restored from a backup, for example.
+    """
 
     output: str
     store: str

@@ -17,9 +17,10 @@ _decode_text: Final = msgspec.json.Decoder(str).decode
 
 
 def related_ids(metadata: bytes | None, media_type: str | None) -> dict[str, str]:
-    """Return the values of `KEYS` in stored metadata. Only a non-empty string is an id.
+    """Return the causation id and the correlation id in stored metadata. Only non-empty strings count as ids.
 
-    Damaged metadata has no ids. It must not stop the writer, and verification reports it.
+    Damaged metadata yields no ids and raises nothing, so that the writer keeps running. Verification reports the
+    damage.
     """
     if metadata is None or (b"tion_id" not in metadata and b"\\u" not in metadata and media_type != CBOR):
         return {}

@@ -30,7 +30,8 @@ class StoreLookups:
         self._base = view.base
         self._visible = visible_arguments(view) | {"base": view.base}
         self._unindexed = min(unindexed_through(connection), view.base)
-        # A chain runs a statement for each event, so the usual case avoids the subqueries of VISIBLE.
+        # Following a chain of causes runs one statement per event. The subqueries of VISIBLE are therefore used only if
+        # the view hides something.
         restricted = view.hidden or view.scope.patterns or not view.scope.system
         self._source = (
             f"FROM event e {JOINS} WHERE {VISIBLE if restricted else READABLE} AND e.position <= :base"
@@ -90,9 +91,10 @@ class StoreLookups:
 
     @cached_property
     def _not_indexed(self) -> dict[int, array[int]]:
-        """A temporary hash index of the events that the index lacks, so that one scan serves a whole graph.
+        """An in-memory hash table of the events that the `related` index does not cover.
 
-        It holds only positions, which take 8 bytes for each id.
+        One scan builds the table, which then serves all lookups for a graph. It stores only positions, at 8 bytes per
+        id.
         """
         sql = "SELECT position, metadata, metadata_type FROM event WHERE position <= ? AND metadata NOT NULL"
         stored: Iterable[Any] = self._execute(sql, (self._unindexed,))

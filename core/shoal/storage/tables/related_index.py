@@ -40,7 +40,10 @@ def has_related(connection: apsw.Connection) -> bool:
 
 
 def unindexed_through(connection: apsw.Connection) -> int:
-    """Return the last position that the index does not cover: 0 if it is complete, MAX_VERSION if there is none."""
+    """Return the last position that the index does not cover.
+
+    The result is 0 if the index is complete, and MAX_VERSION if the file has no index.
+    """
     if not has_related(connection):
         return MAX_VERSION
     return int(connection.execute("SELECT max(position) FROM related_backlog").get or 0)
@@ -54,7 +57,8 @@ def has_backlog(connection: apsw.Connection) -> bool:
 def index_key(key: str, value: str) -> bytes:
     """Return the key under which an id is indexed. Different ids can share a key, so readers check each event.
 
-    The key begins like the id. Increasing ids therefore fill the pages in order, which saves writes.
+    The key contains the id's first bytes unhashed. Increasing ids therefore fill the index pages in order, which saves
+    writes.
     """
     packed = pack(value)
     raw = packed if isinstance(packed, bytes) else packed.encode("utf-8", "surrogatepass")
@@ -69,7 +73,10 @@ def index_keys(metadata: bytes | None, media_type: str | None) -> list[bytes]:
 
 
 def _execute(connection: apsw.Connection, sql: str, events: Iterable[Described]) -> list[Any]:
-    """Run `sql` on the index entries of `events`. It is one statement, because each statement must wait for the GIL."""
+    """Run `sql` once, with all index entries of `events` as a JSON parameter.
+
+    A statement for each entry would be slower, because the thread must reacquire the GIL after every statement.
+    """
     entries = [(key.hex(), at) for at, metadata, media in events for key in index_keys(metadata, media)]
     if not entries or not has_related(connection):
         return []

@@ -25,9 +25,10 @@ class Archives(Protocol):
     """The archive directories in a node's configuration, by name."""
 
     def require(self, name: str, *, everywhere: bool = False) -> None:
-        """Raise InvalidRequest if this node lacks the archive or, with `everywhere`, any node that can lead lacks it.
+        """Raise InvalidRequest unless the archive is configured on this node.
 
-        Raises Unavailable if that is not known of a node.
+        With `everywhere`, the archive must be configured on every node that can become the leader. Raises Unavailable
+        if the archives of such a node are unknown.
         """
 
     async def check(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""Writes a graph of causation in the languages of Graphviz and Mermaid. Names from events always remain text."""
+"""Writes a causation graph for Graphviz or Mermaid. Text from events is escaped, so it cannot act as syntax."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from shoal.base.text import escape_controls
 from shoal.store.common.causation_walk import Graph, TracedEvent
 
 _MERMAID_SYNTAX: Final = re.compile(r"[^A-Za-z0-9 ,\-\u00a0-\U0010ffff]|(?<=direction)\s")
-"""Matches what Mermaid may read as syntax, HTML or Markdown. It finds `direction TB` even inside a quoted label."""
+"""Matches the characters that Mermaid may read as syntax, HTML or Markdown.
+
+The space after `direction` is included, because Mermaid obeys `direction TB` even inside a quoted label.
+"""
 
 
 def notes(graph: Graph) -> list[str]:
@@ -29,7 +32,10 @@ def _label(event: TracedEvent) -> list[str]:
 
 
 def to_dot(graph: Graph) -> str:
-    """Return the graph in the DOT language. Nodes are named by their ids, or by positions if ids would be unclear."""
+    """Return the graph in the DOT language.
+
+    Nodes are named by event id. If any id is duplicated or unprintable, all nodes are named by position.
+    """
     names = {event.position: event.event_id for event in graph.nodes}
     if len(set(names.values())) < len(names) or not all(name.isprintable() for name in names.values()):
         names = {position: str(position) for position in names}

@@ -1,7 +1,7 @@
 """The replicated progress of outputs. Each output has a subscription that delivers to no consumer.
 
-The subscription provides the checkpoint, the parked events, the lag and the protection from retention. An output reads
-its events directly and without leases, so nothing times out while its target is unreachable.
+The subscription stores the checkpoint and the parked events, provides the lag, and keeps retention from removing unsent
+events. An output reads its events directly and without leases, so nothing times out while its target is unreachable.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class OutputFeed:
         """Return up to `count` events, or [] if there are none now. Raises Unavailable, NotFound."""
         context = self._context
         while self._replays_wanted:
-            await self.saved()  # otherwise the previous batch would still be marked for replay
+            await self.saved()  # until that save ends, the previous batch is still marked for replay
             self._replays_wanted = False
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
             self._replaying = {position: attempts for position, _, attempts in found}
@@ -68,13 +68,14 @@ class OutputFeed:
         rows = await self._source.next(count)
         # Read the next batch of a backlog while this one is being sent.
         self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
-        # Save the progress over events of other streams rarely, so that an idle output does not wear the card.
+        # The scan found only events that this output does not send. Save the checkpoint only every ADVANCE positions,
+        # so that an idle output does not wear out the SD card.
         if not rows and self._source.scanned - self._checkpoint >= ADVANCE:
             await self.finish([], {})
         return rows
 
     async def finish(self, rows: list[Row], refused: Mapping[int, str]) -> None:
-        """Start to save that the batch was delivered, except for the `refused` positions, which are parked."""
+        """Start to save the batch's outcome: the `refused` positions are parked, and the rest count as delivered."""
         await self.saved()
         attempts = self._replaying
         park = [
@@ -108,7 +109,7 @@ class OutputFeed:
         self._woken.set()
 
     def close(self) -> None:
-        """Stop listening. If the last outcome is not saved after all, its events are sent again."""
+        """Stop watching for events, and cancel pending work. A batch whose outcome was not saved is sent again."""
         self._source.close()
         for work in (self._saving, self._reading):
             if work is not None and not work.cancel() and not work.cancelled():
@@ -124,7 +125,10 @@ class OutputProgress:
         self._feeds: dict[OutputFeed, str] = {}
 
     async def prepare(self, name: str, pattern: str | None, after: int) -> None:
-        """Begin after position `after`, unless the output has progress for `pattern`. Raises ShoalError."""
+        """Create the output's subscription, which starts after position `after`. Raises ShoalError.
+
+        An existing subscription is kept if it has the same `pattern` and `after`, and is replaced otherwise.
+        """
         context, subscription = self._context, OUTPUT_PREFIX + name
         wanted = make_definition("event_pattern" if pattern else "all", pattern, after, context.limits)
         known = context.memory.subscriptions.get(subscription)
@@ -160,7 +164,8 @@ class OutputProgress:
         context, subscription = self._context, OUTPUT_PREFIX + name
         known = context.memory.subscriptions.get(subscription)
         if known is None or output_of(known):
-            # Delete even an unknown subscription, because a cancelled `prepare` may still be creating it.
+            # Submit the delete even if the subscription is not in memory yet, because a cancelled `prepare` may still
+            # be creating it.
             with suppress(NotFound):
                 await context.submit(
                     DeleteSubscription(context.name, subscription), subscription, COMMAND_BYTES

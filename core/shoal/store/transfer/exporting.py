@@ -14,7 +14,10 @@ from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
 
 PAGE: Final = 1_000
 STREAMS_REMEMBERED: Final = 50_000
-"""Bounds the memory of an export. A stream that was forgotten costs one more read."""
+"""The number of streams that an export tracks before it clears its table to bound memory.
+
+A stream that appears again afterwards costs one more read.
+"""
 
 
 class Export:
@@ -76,7 +79,7 @@ class Export:
             yield items
 
     async def _beginning(self, event: Event) -> Beginning | None:
-        """Return the stream's `Beginning` if `event` is the first event that a removal has left."""
+        """Return a `Beginning` if `event` is its stream's oldest remaining event after a removal, or else None."""
         try:
             page = await self._store.streams.read_page(
                 event.stream_id, None, 1, consistency=self._consistency
@@ -87,12 +90,12 @@ class Export:
             raise _removed(event.stream_id)
         if page.begins_at != event.version:
             return None
-        # A partial export may lack the later events, so its snapshot must not include them.
+        # A filtered export may omit the stream's later events, so the exported snapshot must not cover those events.
         last = page.version if self._whole_streams else event.version
         return Beginning(event.stream_id, event.version, await self._covering_snapshot(event, last))
 
     async def _covering_snapshot(self, first: Event, last: int) -> Snapshot | None:
-        """Return the latest snapshot up to version `last` that an aggregate of the exported events can start from."""
+        """Return the latest snapshot, at or before version `last`, that can stand in for the events before `first`."""
         store, consistency = self._store, self._consistency
         for snapshot in reversed(await store.snapshots.list(first.stream_id, consistency=consistency)):
             if snapshot.version == first.version - 1:
@@ -101,13 +104,13 @@ class Export:
                 event = await store.streams.read_event(
                     first.stream_id, snapshot.version, consistency=consistency
                 )
-                # Aggregates ignore a snapshot that was saved before its event.
+                # Aggregation ignores a snapshot that is older than the event at the snapshot's version.
                 if event.position <= self.head and event.epoch_us <= snapshot.epoch_us:
                     return snapshot
         return None
 
     async def _forget_streams(self) -> None:
-        """Check that the streams read so far lost no events before the export reached them."""
+        """Stop tracking the streams read so far. Raises Unavailable if one lost events before they were exported."""
         unseen, self._last_versions = self._last_versions, {}
         after = None
         while unseen:
@@ -123,7 +126,10 @@ class Export:
                 raise _removed(min(unseen))
 
     async def _require_next(self, stream_id: str, version: int) -> None:
-        """Check that the stream's first event that is not exported still exists, and so came after `head`."""
+        """Raise Unavailable if `version`, the stream's first unexported event, was removed.
+
+        If the event still exists, the export omitted it only because it was appended after `head`.
+        """
         page = await self._store.streams.read_page(stream_id, version, 1, consistency=self._consistency)
         if any(event.version != version for event in page.events):
             raise _removed(stream_id)

@@ -28,7 +28,10 @@ async def chain(bench: Bench) -> list[Row]:
 
 
 async def chain_ms(directory: str, events: int, depth: int) -> list[list[float]]:
-    """Fill both stores, reopen them, and time the chain in each alternately. Runs in a child process."""
+    """Fill a small and a large store, reopen them, and time reads of the chain, alternating between them.
+
+    Runs in a child process.
+    """
     paths = (Path(directory) / "small", Path(directory) / "large")
     for path, size in zip(paths, (events // 10, events), strict=True):
         async with shoal.open(data_dir=path) as store:

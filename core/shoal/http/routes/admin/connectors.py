@@ -40,7 +40,10 @@ async def _connectors(call: Call) -> StoreConnectors:
 
 
 def _explain_refusal(call: Call, _body: bytes) -> None:
-    """Name the remedy, because a leader on an older release would only report an unknown path."""
+    """Raise an error that asks for an update if the cluster's feature level is too low for connectors.
+
+    A leader on an older release would only report an unknown path.
+    """
     check_level(call.context.node.feature_level.status().confirmed)
 
 
@@ -51,7 +54,7 @@ def _routes(kind: Kind, body: type, view: type, views: type) -> tuple[Route[Any]
         return call.respond_with_data(views(await connectors.views(kind)))
 
     async def put(call: Call, query: NoQuery) -> web.StreamResponse:
-        """Save the definition and start it, even if the other side cannot be reached now."""
+        """Save the definition and start the connector, even if the remote system is unreachable now."""
         given: object = await call.decoded(body, call.context.limits)
         fields = {name: getattr(given, name) for name in DEFINITIONS[kind].__struct_fields__}
         connectors = await _connectors(call)
@@ -69,7 +72,7 @@ def _routes(kind: Kind, body: type, view: type, views: type) -> tuple[Route[Any]
         return web.Response(status=204)
 
     async def test(call: Call, query: NoQuery) -> web.StreamResponse:
-        """Connect to the other side and log in, without transferring anything."""
+        """Connect to the connector's remote system and log in, without transferring anything."""
         if await call.body():
             raise InvalidRequest("a test request must not have a body", pointer="")
         running = (await _connectors(call)).get(kind, call.ids["name"])

@@ -23,7 +23,7 @@ from shoal.store.copies import Copy
 from shoal.types import JSON, Limits, NewEvent
 
 _DEPTH: Final = 3
-"""The number of JSON levels around a payload."""
+"""The number of JSON objects and arrays that enclose an event's payload in the request body."""
 
 
 async def receive(call: Call, query: NoQuery) -> web.StreamResponse:

@@ -161,7 +161,8 @@ class InfluxApi:
                 for offset, _ in streams.pop(error.stream_id).values():
                     points.refuse(offset, error.detail)
             except (EventIdReused, EventDeleted) as error:
-                # Without `skip_known`, the store refuses an append that mixes stored and new events.
+                # The store refused the append because it has seen some of the event ids before. Remove those events,
+                # and try again.
                 deleted = isinstance(error, EventDeleted)
                 suspects = [write for write in writes if not deleted or write.stream_id == error.stream_id]
                 if not (known := await store.streams.versions_of(suspects)):
