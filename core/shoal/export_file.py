@@ -123,10 +123,10 @@ class Writer:
 
 
 def _shown(event: Event) -> event_json.RecordedEvent:
-    """Return the event as in a response, but always with its `clock_time`."""
+    """Return the event in the form that HTTP responses use, but always include its `clock_time`."""
     if event.content_type or event.metadata_type:
         return msgspec.structs.replace(event_json.event(event, JSON), clock_time=event.clock_time)
-    # Most events have only JSON. Converting them here is twice as fast.
+    # Fast path for the usual event, whose data and metadata are JSON. It is twice as fast as `event_json.event`.
     time = timestamp(event.epoch_us)
     return event_json.RecordedEvent(
         event.stream_id,

@@ -105,7 +105,7 @@ def to_dot_simple(nodes: Iterable[tuple[Id, str]], edges: Iterable[tuple[Id, Id]
     """The graph of (id, label) nodes in Graphviz's language, as rounded boxes from top to bottom."""
     labels = dict(nodes)
     lines = ["digraph causation {", "  rankdir=TB;", "  node [shape=box, style=rounded];"]
-    # Graphviz decodes HTML entities in labels.
+    # Escape `&`, because Graphviz decodes HTML entities in labels.
     lines += (
         f"  {_quoted(node)} [label={_quoted(label.replace('&', '&amp;'))}];" for node, label in labels.items()
     )

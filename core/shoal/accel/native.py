@@ -36,7 +36,7 @@ def load(module: str) -> ModuleType | None:
 
 
 def optional(module: str) -> ModuleType | None:
-    """Return `module`, or None if it cannot be imported. SHOAL_PURE has no effect on this."""
+    """Import and return `module`, or None if the import fails. Unlike `load`, this ignores SHOAL_PURE."""
     if module not in _imported:
         try:
             found = importlib.import_module(module)
@@ -54,11 +54,11 @@ def name(native: bool) -> Implementation:  # noqa: FBT001 - the only argument
 
 
 def implementations() -> dict[str, Implementation]:
-    """The implementation of each module. It imports no heavy library.
+    """Return whether each module of `shoal.accel` is native or pure Python, without importing large libraries.
 
-    A heavy library counts as native if it is installed, unless importing it has already failed.
+    A large library counts as usable if it is installed, unless importing it has already failed.
     """
-    load(EXTENSION)  # it is small, and a build for another Python fails only when it is imported
+    load(EXTENSION)  # the extension is small, and only an import detects a build for another Python
     return {module: name(_usable(library)) for module, library in LIBRARIES.items()}
 
 

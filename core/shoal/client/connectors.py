@@ -18,7 +18,7 @@ from shoal.errors import NotFound
 V = TypeVar("V", Input, Output)
 
 _WAIT_MS: Final = 20_000
-"""Extra time for requests in which the node contacts the other side."""
+"""Extra time for requests in which the node contacts the connector's remote system."""
 
 
 class RemoteConnectors(Generic[V]):
@@ -30,7 +30,7 @@ class RemoteConnectors(Generic[V]):
         self._view: type[V] = view
 
     async def set(self, name: str, definition: Definition) -> V:
-        """Create or replace a connector. This succeeds even if the other side cannot be reached: see `test`."""
+        """Create or replace a connector. This succeeds even if the remote system is unreachable: see `test`."""
         body = msgspec.json.encode(definition)
         request = Request("PUT", self._path(name), Effect.KEYED, body=body, wait_ms=_WAIT_MS)
         return wire.decode(await self._call(request), self._view)
@@ -41,12 +41,12 @@ class RemoteConnectors(Generic[V]):
         return wire.decode(body, InputList) if self._kind == "input" else wire.decode(body, OutputList)
 
     async def test(self, name: str) -> TargetResult:
-        """Let the leader connect to the other side."""
+        """Ask the leader to test the connection to the connector's remote system."""
         request = Request("POST", f"{self._path(name)}/test", Effect.KEYED, wait_ms=_WAIT_MS)
         return wire.decode(await self._call(request), TargetResult)
 
     async def remove(self, name: str) -> None:
-        """Remove a connector with its progress."""
+        """Remove a connector and its saved progress."""
         await self._call(Request("DELETE", self._path(name), Effect.ONCE, wait_ms=_WAIT_MS))
 
     def _path(self, name: str) -> str:

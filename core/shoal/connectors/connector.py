@@ -23,7 +23,7 @@ _log = logging.getLogger("shoal.connectors")
 
 
 class ConnectorError(Exception):
-    """The other side cannot be used. The message is for the user: it gives the remedy and never quotes the URL."""
+    """A connector cannot use its remote system. The message gives the user a remedy and never quotes the URL."""
 
 
 class Connector(Protocol):
@@ -36,13 +36,13 @@ class Connector(Protocol):
         """Transfer until cancelled, and wait out outages. After an error, `run` is called again with a delay."""
 
     async def test(self) -> None:
-        """Check the other side without disturbing `run`, and transfer nothing. Raises ConnectorError, OSError."""
+        """Check the remote system without disturbing `run` or transferring data. Raises ConnectorError, OSError."""
 
     async def status(self) -> Counts:
-        """Return the counts without contacting the other side. This also works while `run` is not running."""
+        """Return the counts without contacting the remote system. This also works while `run` is not running."""
 
     async def remove(self) -> None:
-        """Release what the connector holds, after `run` has ended. Raises ConnectorError, OSError."""
+        """Release the connector's resources, after `run` has ended. Raises ConnectorError, OSError."""
 
 
 class Activity:

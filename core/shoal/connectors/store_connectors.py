@@ -96,7 +96,7 @@ class StoreConnectors:
         return self._connectors[f"{kind}/{name}"][1]
 
     async def set(self, kind: Kind, name: str, definition: Definition) -> Input | Output:
-        """Create or replace a connector. It begins anew if its destination changes.
+        """Create or replace a connector. If the destination changes, the connector's progress is reset.
 
         Raises InvalidRequest, Unavailable.
         """
@@ -123,7 +123,7 @@ class StoreConnectors:
             return await self.get(kind, name).view()
 
     async def remove(self, kind: Kind, name: str) -> None:
-        """Remove a connector with its progress. Raises NotFound, Unavailable."""
+        """Remove a connector and its saved progress. Raises NotFound, Unavailable."""
         async with self._changing:
             await self._writer.save_changes()
             self.get(kind, name)
@@ -150,12 +150,13 @@ class StoreConnectors:
         }
 
     async def _replace(self, key: str, new: tuple[_Stored, Definition] | None, *, release: bool) -> None:
-        """Stop a connector, save `new` in its place, and start that. After an error, the former one continues."""
+        """Stop the connector at `key`, then save and start `new`. If saving fails, restart the stopped connector."""
         former = self._connectors.get(key)
         try:
             if former is not None:
                 await former[1].stop()
-                # Release before saving. Otherwise a crash could leave progress behind that holds back retention.
+                # Delete the old connector's progress first. Otherwise a crash could orphan that progress, and retention
+                # would keep events for a connector that no longer exists.
                 if release:
                     await former[1].remove()
                 elif new is not None:
@@ -183,7 +184,7 @@ class StoreConnectors:
 
         server, store = server_of(definition.url, stored.kind), self._store
         label = f"{stored.kind} {stored.name}" + ("" if store.name == "main" else f" of store {store.name}")
-        token = server.user if len(server.user) >= 12 else ""  # a shorter one is a user's name
+        token = server.user if len(server.user) >= 12 else ""  # a short value is a user name, not a secret
         activity = Activity(label, self._clock, server.password or token)
         save = partial(self._save_progress, key, stored)
         context = ConnectorContext(

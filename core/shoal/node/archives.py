@@ -1,4 +1,7 @@
-"""The archive directories of a node. A directory that fails or hangs stops only the removals that need it."""
+"""The archive directories of a node, to which events are copied before they are removed from a store.
+
+If a directory fails or hangs, only the events that must be copied to that directory stay in the store.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,11 @@ class _Thread:
 
 
 class _Failure(NamedTuple):
-    """The latest failed write. It stands until the same `stream` is written, since smaller writes may still fit."""
+    """The latest failed write to an archive.
+
+    Only a successful write of the same `stream` clears the failure, since a nearly full disk may still accept smaller
+    writes of other streams.
+    """
 
     stream: tuple[str, str]
     why: str
@@ -74,7 +81,10 @@ class NodeArchives:
         self._loop = asyncio.get_running_loop()
         self._logged: dict[str, str] = {}
         self.others: Callable[[], Mapping[str, tuple[str, ...] | None]] = dict
-        """Maps each other member that can lead to the names of its archives, or to None if it has not connected."""
+        """Returns the archive names of each other member that can become leader.
+
+        The value is None for a member that has not connected.
+        """
 
     def require(self, name: str, *, everywhere: bool = False) -> None:
         if name not in self._archives:
@@ -111,7 +121,8 @@ class NodeArchives:
         outcome = await archive.writes.run(partial(archive.directory.write, archived), WRITE_S)
         stream = archived.store, archived.events[0].stream_id
         if why := _reason(outcome, archive.directory.path):
-            if not isinstance(outcome, NotMounted):  # every check finds this itself
+            # Not recorded, because each health check detects a missing disk.
+            if not isinstance(outcome, NotMounted):
                 archive.failure = _Failure(stream, why, self._loop.time())
             raise self._unavailable(name, why)
         if archive.failure is not None and archive.failure.stream == stream:
@@ -149,7 +160,7 @@ class NodeArchives:
 
 
 def _reason(outcome: object, path: Path) -> str | None:
-    """Describe how a job failed, and what to do. The text names no stream, because every token may read it."""
+    """Describe how a job failed, and what to do. The text names no stream, because any client may see it."""
     match outcome:
         case NotMounted():
             why = (

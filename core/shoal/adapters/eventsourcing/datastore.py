@@ -24,7 +24,7 @@ _SHARED: Final = SharedStores()
 
 
 class SettingsError(persistence.InfrastructureFactoryError, OSError):
-    """A setting is missing or wrong. The library's own modules raise OSError for this."""
+    """A setting is missing or wrong. This is an OSError to match the eventsourcing library's own modules."""
 
 
 @contextmanager
@@ -47,7 +47,10 @@ def _library_errors() -> Iterator[None]:
 
 
 def _alternatives(env: Environment, *names: str) -> dict[str, str]:
-    """Return those of `names` that are set. If any has the application's prefix, the others need it too."""
+    """Return the value of each setting in `names` that is set.
+
+    If any setting is given with the application's name as a prefix, the settings without that prefix are ignored.
+    """
     for keys in zip(*map(env.create_keys, names), strict=True):
         values = [dict.get(env, key) for key in keys]
         if any(value is not None for value in values):
@@ -85,13 +88,13 @@ def _split(selection: EventFilter) -> tuple[EventFilter, Callable[[Event], bool]
 
 
 class Datastore:
-    """One application's use of a store. It ends with `close`, or when no recorder refers to it any more."""
+    """One application's handle on a store. The store is released by `close`, or by garbage collection of the handle."""
 
     def __init__(self, env: Environment) -> None:
         with _library_errors():
             self._store = _SHARED.acquire(*_location(env))
         self._tails: dict[sync.Tail, Callable[[Event], bool]] = {}
-        # The library's ProjectionRunner never closes the factory of its view.
+        # A finalizer is needed because the library's ProjectionRunner never closes the factory of its view.
         self._release = weakref.finalize(self, _SHARED.release, self._store)
 
     @contextmanager
@@ -133,7 +136,7 @@ class Datastore:
     def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
         """Start to follow the selected events after position `after`. Pass the result to `receive`."""
         sent, selects = _split(selection)
-        # A tail accepts the pattern, which keeps the events of other applications off the network.
+        # Unlike a read, a tail always accepts a stream pattern. The node then sends no events of other applications.
         sent = replace(sent, stream_pattern=selection.stream_pattern)
         with self.use() as store:
             tail = store.streams.tail(sent, max(after or 0, 0))

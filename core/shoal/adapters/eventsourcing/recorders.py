@@ -58,7 +58,7 @@ class ShoalRecorder:
                 except WrongExpectedVersion as error:
                     if all(write.stream_id != error.stream_id for write in writes):
                         raise
-                    # The next round reads the streams again, and raises IntegrityError if there is a conflict.
+                    # The next attempt reads the streams again, and raises IntegrityError if there is a conflict.
                     assume_new = False
         positions = {
             write.stream_id: count(result.position - len(write.events) + 1)
@@ -69,7 +69,10 @@ class ShoalRecorder:
     def _events_write(
         self, store: Store, stream: str, events: list[StoredEvent], *, assume_new: bool
     ) -> StreamWrite:
-        """Return the write that continues an aggregate. `assume_new` saves a read for versions 0 and 1."""
+        """Return the write that appends `events` to an aggregate's stream.
+
+        With `assume_new`, events that begin at version 0 or 1 are assumed to start the stream, which avoids a read.
+        """
         first = events[0].originator_version
         last = None if assume_new and first <= 1 else _last_event(store, stream)
         for expected, event in enumerate(events, first if last is None else version_of(last) + 1):
@@ -239,7 +242,7 @@ def _last_event(store: Store, stream: str) -> Event | None:
 
 
 def _has_snapshot(store: Store, stream: str, version: int) -> bool:
-    """Whether the library saved a snapshot of this version. Retention saves snapshots too."""
+    """Return whether the library saved a snapshot of this version. A snapshot saved by retention does not count."""
     try:
         return VERSION in store.snapshots.load_at(stream, version).metadata
     except NotFound:
@@ -268,5 +271,5 @@ def _read(
         begins_at = store.streams.read_page(stream, None, 1).begins_at
         if begins_at is not None:
             raise BeginningRemoved(stream, begins_at)
-    # After a delete, a stream starts above version 0, so `limit` alone does not keep the read within `lte`.
+    # A stream that was deleted and written again starts above version 0. So the read may have gone past `lte`.
     return [event for event in events if lte is None or version_of(event) <= lte]

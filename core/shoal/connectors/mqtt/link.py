@@ -45,9 +45,9 @@ class Link:
         return getattr(self.client.broker_limits, name, None) or default
 
     async def receive(self, hint: str) -> list[Message]:
-        """Wait for bytes, and return the messages in them. Other packets go to the client's callbacks.
+        """Wait for bytes from the broker, and return the messages. Other packets go to the client's callbacks.
 
-        Raises NotDelivered, with `hint` if the broker disconnects without a reason, and OSError.
+        Raises NotDelivered and OSError. If the broker disconnects without a reason, the error includes `hint`.
         """
         await asyncio.sleep(0)  # a fast broker must not keep other tasks from running
         while (received := self._read()) is None:
@@ -96,7 +96,7 @@ class Link:
         self._loop.remove_writer(self._socket.fileno())
 
     def _ping(self) -> None:
-        """Ping regularly, also while nothing is read, so that the broker does not give up on a slow store."""
+        """Ping regularly, so that the broker keeps the connection open even while a slow store holds up reading."""
         if not self._outgoing:
             self._outgoing += _PING
             self.flush()
@@ -128,7 +128,8 @@ async def open_link(server: Server, session: Session | None = None, max_payload_
         if isinstance(connection := done.result(), Connection):
             connection.close()
 
-    # In a shared pool, an unresponsive broker or name server would delay unrelated work and process exit.
+    # Connect on a dedicated thread. In a shared thread pool, an unresponsive broker or name server would delay
+    # unrelated work and process exit.
     threading.Thread(target=run, name="shoal-mqtt", daemon=True).start()
     try:
         outcome = await asyncio.wrap_future(connected)

@@ -72,7 +72,7 @@ class PacketReader:
 
 
 def _variable_integer(data: bytes | bytearray, start: int) -> tuple[int, int] | None:
-    """Return the value of the variable byte integer at `start` and its end, or None if it is incomplete."""
+    """Decode the MQTT variable byte integer at `start`. Return its value and end offset, or None if incomplete."""
     value = 0
     for index in range(4):
         if start + index >= len(data):

@@ -81,7 +81,7 @@ class Recorder:
         return await self._store.documents.load(f"inputs/{self._context.name}/session", _decode_session)
 
     async def prepare(self, filters: Sequence[str]) -> SavedSession:
-        """Save the client id and the filters, which must be done before the broker sees them. Raises Unavailable."""
+        """Save the client id and the topic filters. Call this before sending them to the broker. Raises Unavailable."""
         await self._store.read_barrier(None)
         base = await self.session()
         old = base.value if base.value.input_id == self._context.id else SavedSession()
@@ -150,7 +150,10 @@ class Recorder:
         return events
 
     def _report(self, message: Message, reason: str, *, lost: int) -> None:
-        """Show the reason in place of the topic's previous one, so that one noisy topic does not hide the others."""
+        """Record why a message was refused.
+
+        Each topic keeps only its latest reason, so a noisy topic hides no others.
+        """
         safe = self._context.activity.safe
         refusal = Refusal(safe(message.topic.decode(errors="backslashreplace")), safe(reason))
         others = [each for each in self._refusals if each.subject != refusal.subject]
@@ -161,7 +164,7 @@ class Recorder:
     async def _without_known_retained(
         self, events: list[tuple[Message, Mapped]]
     ) -> tuple[list[tuple[Message, Mapped]], dict[str, str]]:
-        """Leave out the retained messages that are stored already. Also return the digests of all retained ones."""
+        """Return `events` without the retained messages that are already stored, and each retained message's digest."""
         if not any(message.retained for message, _ in events):
             return events, {}
         saved = (await self.session()).value.retained
@@ -180,9 +183,10 @@ class Recorder:
         return kept, retained
 
     async def _is_known(self, mapped: Mapped, earlier: list[bytes], *, seen: bool) -> bool:
-        """Return whether a retained message is stored. `earlier` has its topic's data in this batch, newest first.
+        """Return whether a retained message is already stored.
 
-        `seen` means that the topic's previous retained message was the same.
+        `earlier` has the data of the preceding messages on the same topic in this batch, newest first. `seen` is true
+        if the topic's previous retained message had the same payload.
         """
         data = mapped.event.data
         if self._resumed and seen:
@@ -197,13 +201,14 @@ class Recorder:
         history = earlier + stored
         if self._resumed:
             return data in history
-        # Without the session, changes were missed. An older value may have returned, such as ON after OFF.
+        # The broker lost the session, so messages may have been missed. Compare only with the newest value, because a
+        # repeat of an older value can be a real change (ON, OFF, then ON again).
         return history[0] == data if history else seen
 
     async def _append(
         self, events: list[tuple[Message, Mapped]], batch: _LastBatch
     ) -> list[tuple[Message, Mapped]]:
-        """Append the events in their order of arrival, unless an earlier try did. Return those that are stored."""
+        """Append the events in order of arrival, unless a previous attempt succeeded. Return the stored events."""
         while events and (base := await self._last_batch()).value.id != batch.id:
             writes: list[TimedWrite] = []
             for _, (stream_id, event, _) in events:

@@ -31,10 +31,13 @@ BATCH_EVENTS: Final = 1_000
 CONNECT_S: Final = 20.0
 SEND_S: Final = 15.0
 SLOWEST_BYTES_PER_S: Final = 50_000
-"""A batch may take `SEND_S` plus its size at this rate. Each timeout doubles that, until the output has caught up."""
+"""The timeout for a batch is `SEND_S` plus the time to send the batch at this rate.
+
+The timeout doubles each time it expires, and is reset when the output has caught up.
+"""
 MOST_PATIENCE: Final = 16
 LINGER_S: Final = 0.05
-"""The pause after the output has caught up, so that frequent small appends share a batch and a write to the card."""
+"""The pause after the output has caught up, so that frequent small appends share one batch and one disk write."""
 FIRST_RETRY_S: Final = 0.1
 OUTAGE_RETRY_S: Final = 10.0
 SETUP_RETRY_S: Final = 30.0
@@ -45,7 +48,11 @@ _log = logging.getLogger("shoal.connectors")
 
 
 class _Saved(msgspec.Struct, frozen=True):
-    """The position `after` which the output begins, the store's head when it was `created`, and its target's id."""
+    """The replicated state of an output.
+
+    The output sends the events after position `after`. `created` is the store's head position when the output was
+    created. `target_id` identifies the target that received the events.
+    """
 
     after: int
     created: int
@@ -53,7 +60,7 @@ class _Saved(msgspec.Struct, frozen=True):
 
 
 class Output:
-    """An output on the leader. It implements `Connector`. Its backlog is the store, so it holds two batches at most."""
+    """Implements `Connector` for an output. Unsent events wait in the store, so at most two batches are in memory."""
 
     def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
         self._definition = definition
@@ -83,14 +90,15 @@ class Output:
             except (Outage, WrongSetup, OSError) as error:
                 self._failures += 1
                 wrong = isinstance(error, WrongSetup)
-                # Servers close idle connections, so the first outage after a success is retried without a report.
+                # The first outage after a success is not reported, because the server may only have closed an idle
+                # connection.
                 if wrong or self._failures > 1:
                     self._context.activity.failed(_reason(error))
                 longest_s, jitter = SETUP_RETRY_S if wrong else OUTAGE_RETRY_S, random.random()  # noqa: S311
                 await asyncio.sleep(backoff(self._failures, FIRST_RETRY_S, longest_s, jitter))
 
     async def test(self) -> None:
-        """Connect a second time. Raises ConnectorError, OSError."""
+        """Test the target on a separate connection. Raises ConnectorError, OSError."""
         try:
             async with self._connected():
                 return
@@ -98,10 +106,11 @@ class Output:
             raise ConnectorError(str(error)) from None
 
     async def status(self) -> Counts:
-        """Count the unsent, the parked and the removed events."""
+        """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
         subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
         if self._saved is None or not await subscriptions.exists(name):
-            # A request that sets the output waits here, so retention spares the events from its response on.
+            # Wait until the output's subscription exists. The request that creates the output waits here too, so once
+            # that request returns, retention keeps the unsent events.
             await self._prepared.wait()
         stats = await subscriptions.stats(name)
         parked = await subscriptions.parked(name, count=REFUSALS_SHOWN) if stats.parked else []
@@ -112,11 +121,14 @@ class Output:
         )
 
     async def remove(self) -> None:
-        """Delete the progress, so that retention no longer waits for this output."""
+        """Delete the output's saved progress, so that retention no longer keeps events for this output."""
         await self._store.output_progress.remove(self._context.name)
 
     async def _prepare(self, target_id: str | None = None) -> None:
-        """Create the progress if it is missing. Begin again if the target is not the one that received the events."""
+        """Create the subscription that tracks the output's progress, if it is missing.
+
+        If `target_id` shows that the target was replaced or restored, reset the progress to send all events again.
+        """
         context, definition, progress = self._context, self._definition, self._store.output_progress
         saved = self._saved or self._initial
         replaced = None not in (target_id, saved.target_id) and target_id != saved.target_id
@@ -175,7 +187,10 @@ class Output:
             self._warn_of(refused)
 
     async def _deliver(self, target: Target, events: Sequence[Event], timeout_s: float) -> Mapping[int, str]:
-        """Send the events, and return the reasons for those that are refused. Halve a batch that is refused whole."""
+        """Send the events, and return the reason for each refused event by position.
+
+        If the target refuses the whole batch, send each half separately to find the events at fault.
+        """
         try:
             async with asyncio.timeout(timeout_s):
                 refused = await target.send(events)
@@ -193,7 +208,7 @@ class Output:
             _log.warning("output %r parks refused events (see `shoal output parked`): %s", name, reason)
 
     async def _count_lost(self, subscription: str) -> int:
-        """Add up the store's records of removed events. Each record is read once."""
+        """Return how many events were removed before this output sent them. Reads only the new records in `LOSSES`."""
         created = (self._saved or self._initial).created
         async with self._counting:
             with suppress(StreamNotFound):  # nothing was ever lost

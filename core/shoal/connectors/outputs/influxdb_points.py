@@ -12,15 +12,16 @@ from typing import Any, Final
 from shoal.types import Event
 
 SPREAD_NS: Final = 1_000_000
-"""A point's time is the event's time plus its version modulo this number, in nanoseconds.
+"""A point's time is the event's time plus an offset of `version % SPREAD_NS` nanoseconds.
 
-InfluxDB merges the points of a series that have equal times. The offset depends only on the event, so a repeated point
-overwrites itself. It stays below a millisecond, so it never makes times in whole milliseconds collide.
+The offset is needed because InfluxDB merges the points of a series that have equal times. It depends only on the event,
+so a resent point overwrites itself. It is below a millisecond, so events from different milliseconds never collide if
+their times are whole milliseconds.
 """
 MAX_NS: Final = 2**63 - 2
 MAX_FIELDS: Final = 10_000
 MAX_NAME_LENGTH: Final = 1024
-"""These two limit a point's size, which could otherwise be thousands of times that of a nested event."""
+"""This limit and `MAX_FIELDS` bound a point's size. Flattening could otherwise grow an event thousands of times."""
 
 _RESERVED: Final = frozenset({"time", "stream", "_field", "_measurement"})
 _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
@@ -30,9 +31,9 @@ _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
 def to_lines(
     events: Sequence[Event], conflicts: set[tuple[str, ...]]
 ) -> tuple[dict[int, str], dict[int, str]]:
-    """Return the line of each event that InfluxDB can store, and the reason for each other event, by position.
+    """Return two maps by event position: the lines that InfluxDB can store, and why the other events are refused.
 
-    A conflict is a field, its measurement and a type that InfluxDB refused for it, with backslashes removed.
+    Each item of `conflicts` is a (field, measurement, type) that InfluxDB has refused, with backslashes removed.
     """
     lines, refused = {}, {}
     for event in events:
@@ -64,7 +65,7 @@ def _line(event: Event, conflicts: set[tuple[str, ...]]) -> str:
 
 
 def _rename_conflicting(fields: dict[str, str], measurement: str, conflicts: set[tuple[str, ...]]) -> None:
-    """Add the type to the name of each field that conflicts, until the name is free."""
+    """Rename each field whose type InfluxDB has refused, by appending `_<type>` until the name is usable."""
     for plain, field in list(fields.items()):
         name, value = plain, field[len(plain) + 1 :]
         kind = "string" if value[0] == '"' else "boolean" if value in {"true", "false"} else "float"
@@ -77,7 +78,10 @@ def _rename_conflicting(fields: dict[str, str], measurement: str, conflicts: set
 
 
 def _series_tags(event: Event) -> str:
-    """Return the tags of a point that came in by line protocol. Both its metadata and its stream id contain them."""
+    """Return the original tags of an event that was written in line protocol.
+
+    A metadata entry counts as a tag if the stream id also contains it as `,name=value`.
+    """
     if event.metadata_raw is None or "," not in event.stream_id:
         return ""
     series = event.stream_id.replace("\\", "") + ","

@@ -51,7 +51,7 @@ class OtherShoal:
         self._session: aiohttp.ClientSession | None = None
 
     async def connect(self) -> str:
-        """Send an empty batch, and return the history id of the other store."""
+        """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
         tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else True
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(ssl=tls), auto_decompress=False, timeout=aiohttp.ClientTimeout()
@@ -62,7 +62,7 @@ class OtherShoal:
             raise WrongSetup(f"{_NOT_SHOAL} ({error})") from None
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
-        # The other node then refuses our batches if it is restored from a backup.
+        # With this header, the target store refuses our batches once it has been restored from a backup.
         self._headers[HISTORY] = history
         return history
 
@@ -78,7 +78,7 @@ class OtherShoal:
         return {event.position: refused[place] for place, event in enumerate(events) if place in refused}
 
     async def _post(self, events: Sequence[Event]) -> tuple[dict[int, str], str]:
-        """Return the refused events by their index, and the other store's history id."""
+        """Post a batch. Return the reason for each refused event by index, and the target store's history id."""
         if self._session is None:
             raise RuntimeError("the target is not connected")
         body = await asyncio.to_thread(lambda: gzip.compress(encode_copies(events), compresslevel=3))
@@ -115,7 +115,10 @@ class OtherShoal:
 
 
 def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
-    """Classify an error response. Only a response about the batch itself may lead to parked events."""
+    """Return the exception for an error response.
+
+    Only an error about the batch's content may cause events to be parked (set aside instead of retried).
+    """
     error = error_of(status, body)
     detail = error.detail if from_shoal else f"a server or proxy responded with {status}"
     if isinstance(error, Unauthorized | Forbidden):

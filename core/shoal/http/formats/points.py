@@ -46,7 +46,10 @@ def point_id(series: bytes, time_ns: int, data: bytes) -> bytes:
 
 
 class Points:
-    """The points of one request. They are parsed part by part, because events take far more memory than their text."""
+    """The line protocol points of one request.
+
+    The text is parsed in parts, because parsed events take far more memory than the text.
+    """
 
     def __init__(self, text: str, unit_ns: int, limits: Limits, access: Access, ids: EventIds) -> None:
         self._text = text
@@ -118,7 +121,7 @@ class Points:
     def refusal(self) -> InvalidRequest | Forbidden | None:
         """Return an error that names the first refused lines, or None if no line was refused.
 
-        It is Forbidden only if the token allows no line at all, because some clients repeat a batch after a 403.
+        Some clients resend a batch after a 403, so the error is Forbidden only if the token forbids every line.
         """
         if not self._refused:
             return None
@@ -126,7 +129,7 @@ class Points:
         for offset, cause in self._shown:
             number, counted = number + self._text.count("\n", counted, offset), offset
             causes.append(f"line {number}: {cause}")
-        # Telegraf looks for these words of InfluxDB.
+        # Use InfluxDB's wording, because Telegraf matches on it.
         outcome = "partial write" if self._refused < self._lines else "unable to parse or store any line"
         detail = f"{outcome}: {'; '.join(causes)}; dropped={self._refused}"
         return Forbidden(detail) if self._forbidden == self._lines else InvalidRequest(detail)

@@ -17,10 +17,13 @@ PAYLOAD_BYTES: Final = 2_048
 def joined_payloads(
     connection: apsw.Connection, stream_id: str, low: int, high: int, span: Span | None
 ) -> list[bytes] | None:
-    """Implement `shoal.store.common.ports.Queries.joined_payloads`, in one step of SQLite and thus without the GIL."""
+    """Implement `shoal.store.common.ports.Queries.joined_payloads`.
+
+    The query returns a single row, so SQLite does all the work in one call, with the GIL released.
+    """
     when, times = happened_in(connection, span)
-    # SQLite knows the length without reading the payload, so the length is tested first. An aggregate function gets
-    # the rows of an ordered subquery in that order.
+    # The length is tested first, because SQLite knows it without reading the payload. `group_concat` receives the rows
+    # in the order of the subquery.
     count, joined = connection.execute(
         "SELECT count(item), CAST(group_concat(item, char(0)) AS BLOB) FROM ("  # noqa: S608 - constants
         f"SELECT CASE WHEN length(e.data) > {PAYLOAD_BYTES} OR e.content_type = '{CBOR}' THEN NULL "

@@ -26,7 +26,7 @@ MARKER: Final = "shoal-archive"
 """The operator creates this file on the archive's disk. A mount point without its disk lacks the file."""
 SMALL_BYTES: Final = 256 * 1024
 SMALL_EVENTS: Final = 5_000
-"""A file below both limits is merged with the events that follow it, so that slow streams leave few files."""
+"""A file below both this limit and `SMALL_BYTES` is merged with later events, so that slow streams leave few files."""
 
 _VERSIONS_PER_FOLDER: Final = 1_000_000
 """A FAT directory holds only about 10,000 long names."""
@@ -96,7 +96,7 @@ class ArchiveDirectory:
     def check(self) -> None:
         """Raise OSError if the archive cannot be written."""
         self._device()
-        # Some shares report no size at all, and are not full.
+        # Some network shares report a total size of 0. Their 0 free bytes do not mean that they are full.
         if self._files.free_bytes(self.path) == 0 and os.statvfs(self.path).f_blocks:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -142,7 +142,7 @@ class ArchiveDirectory:
                 self._remove(each.path)
 
     def _small_predecessor(self, own: Sequence[ArchiveFile], stream_id: str, first: int) -> list[Event]:
-        """Return the events before version `first` from a small file that reaches it, if there is such a file."""
+        """Return the events before version `first` from a small file that contains version `first - 1`, if any."""
         for each in own:
             adjoins = each.first < first <= each.last + 1
             if adjoins and first - each.first < SMALL_EVENTS and self._files.size(each.path) < SMALL_BYTES:
@@ -167,7 +167,7 @@ class ArchiveDirectory:
                 pass
             self._files.replace(unfinished, file.path)
         except BaseException:
-            with suppress(OSError):  # the first error says more
+            with suppress(OSError):  # a failed cleanup must not hide the original error
                 self._files.unlink(unfinished)
             raise
         # FAT keeps a file's size in its directory entry, which only a sync of the renamed file is sure to write.

@@ -25,7 +25,10 @@ _CANDIDATES: Final = 100
 
 
 class TracedEvent(Event):
-    """An event in a trace. `ambiguous` is true if it was chosen as a cause, and other streams have its id too."""
+    """An event in a chain or graph of causes.
+
+    `ambiguous` is true if the event was chosen as a cause from several events that have the same id.
+    """
 
     ambiguous: bool = False
 
@@ -110,12 +113,18 @@ def _causation_id(row: Row) -> str | None:
 
 
 def _cause_among(positions: list[int], effect: int) -> int:
-    """Choose the latest position before `effect`. If there is none, the cause was stored late: choose the first."""
+    """Return the position of the cause, given the `positions` of all events that have the cause's id.
+
+    The latest position before `effect` is chosen. If all come after `effect`, the first is chosen.
+    """
     return positions[max(0, bisect_left(positions, effect) - 1)]
 
 
 def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
-    """Return the first and last position at which a causation id resolves to this event, by `_cause_among`."""
+    """Return the first and last position that a direct effect of this event can have.
+
+    Outside this range, `_cause_among` would choose another event with the same id as the cause.
+    """
     positions = lookups.positions_of(unpack(row[EVENT_ID]))
     index = bisect_left(positions, row[POSITION])
     first = row[POSITION] + 1 if index else 1
@@ -124,7 +133,7 @@ def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
 
 
 def cause_of(lookups: Lookups, row: Row) -> TracedEvent:
-    """Return the cause of an event. Raises NotFound, with a `reason` that tells the two cases apart."""
+    """Return the cause of an event. Raises NotFound, with the `reason` `no-cause` or `missing-cause`."""
     event_id, cause_id = unpack(row[EVENT_ID]), _causation_id(row)
     if cause_id is None:
         raise NotFound(f"the event {event_id!r} has no causation_id in its metadata", reason=NO_CAUSE)
@@ -140,7 +149,7 @@ def cause_of(lookups: Lookups, row: Row) -> TracedEvent:
 
 
 class Walk:
-    """Collects one chain or one graph of at most `limit` events. It takes no further event after `max_bytes`."""
+    """Collects one chain or one graph, and stops once it has `limit` events or `max_bytes` bytes."""
 
     def __init__(self, lookups: Lookups, limit: int, max_bytes: int) -> None:
         self._lookups = lookups
@@ -166,7 +175,7 @@ class Walk:
             root = None
         else:
             root = self._add_causes(find(self._lookups, event_or_correlation_id, stream_id))
-            # The event's own effects come first, in case a limit is reached.
+            # Add the requested event's effects before those of its causes, because a limit may end the walk early.
             for position in list(self._rows):
                 self._add_effects(position)
         nodes = sorted(self._rows)

@@ -43,7 +43,7 @@ WAITING_TRACES: Final = 1_024
 
 
 class InProcessCausation(Causation):
-    """`shoal.store.api.Causation` in this process. Each chain, graph and page is read from one state of the store."""
+    """Implements `shoal.store.api.Causation` in this process. Each result comes from one consistent view."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
@@ -55,7 +55,7 @@ class InProcessCausation(Causation):
 
     @abstractmethod
     async def _read(self, read: Callable[[Lookups], T]) -> T:
-        """Call `read` with lookups in one state of the store."""
+        """Call `read` with `Lookups` that all see the same consistent view of the store."""
 
     def within(self, patterns: tuple[str, ...]) -> Self:
         """Return a view that sees only the streams that match one of `patterns`, or all if there are none."""

@@ -113,7 +113,7 @@ class Import:
                 del self.awaiting_snapshot[stream_id]
 
     def _precedes_cause(self, event: Event) -> bool:
-        """Return whether the batch would store `event` before its cause. It stores one stream after the other."""
+        """Return whether the batch would store `event` before its cause, since a batch is stored stream by stream."""
         if b"causation_id" not in (event.metadata_raw or b""):
             return False
         cause = event.metadata.get("causation_id")
@@ -150,14 +150,17 @@ class Import:
             )
 
     async def _save(self, snapshot: Snapshot, event: Event) -> None:
-        """Save `snapshot` under the version that corresponds to it in the store. `event` has just been stored."""
+        """Save `snapshot`, converting its version from the file's numbering to the store's.
+
+        `event` has just been stored. Its versions in the file and in the store give the offset.
+        """
         stream_id, store = event.stream_id, self._store
         stored = await store.streams.find_event(event.event_id, stream_id)
         version = stored.version - (event.version - snapshot.version)
         page = await store.streams.read_page(stream_id, None, 1)
         state = _value(snapshot.data_raw, snapshot.content_type)
         if page.begins_at is None and version < page.events[0].version:
-            # No version precedes the stream's first event, so the snapshot has to include that event.
+            # The snapshot would precede the stream's first version. Fold `event` into it, and save it at that event.
             saved = exact_value(snapshot.data_raw, snapshot.content_type)
             version, state = (
                 stored.version,
@@ -214,7 +217,8 @@ class Import:
             self.in_flight = error.outcome == "unknown"
             if not (isinstance(error, InvalidRequest) and self._skip_known and error.pointer == "skip_known"):
                 raise
-            self._skip_known = False  # `_without_known` does the same for older nodes, more slowly
+            # An older node lacks this option, so `_without_known` finds the duplicates.
+            self._skip_known = False
             await self._append(batch, deletion)
             return
         self.in_flight = False
@@ -224,7 +228,10 @@ class Import:
         self.stored += count - known
 
     async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
-        """Return `events` without some that are stored. Unlike the node, this comparison ignores their times."""
+        """Return `events` without the duplicates that one read of the stream finds.
+
+        Unlike the node's check for duplicates, this comparison ignores timestamps.
+        """
         stream_id = events[0].stream_id
         found = await self._find(stream_id, error.event_id) or await self._find(stream_id, events[0].event_id)
         page = found and await self._store.streams.read_page(stream_id, found.version, len(events))
@@ -244,9 +251,10 @@ class Import:
         return new
 
     async def _count_removed(self, events: list[Event]) -> int:
-        """Count leading events that the store had and has removed. It remembers their ids, but cannot read them.
+        """Count the leading `events` that the store once held and has since removed.
 
-        An append with an impossible expected version stores nothing, but still recognises duplicates.
+        The store remembers only their ids, so a read cannot find them. Instead, this sends an append with an impossible
+        expected version, which stores nothing but still recognises duplicates.
         """
         count = len(events)
         while count:
@@ -272,7 +280,10 @@ class Import:
 
 
 def _batches(reader: Reader) -> Iterator[list[_Line]]:
-    """Yield the items with their line numbers. Each stream of an archive gets the `Beginning` that it implies."""
+    """Yield batches of the file's items, with their line numbers.
+
+    In an archive, a `Beginning` is inserted before the first event of each stream.
+    """
     lines: list[_Line] = []
     size, stream_id, is_archive = 0, None, reader.header.kind == "archive"
     for item in reader:
@@ -287,7 +298,7 @@ def _batches(reader: Reader) -> Iterator[list[_Line]]:
 
 
 def _why_uncovered(beginning: Beginning) -> str | None:
-    """Return why the file does not make up for the events before `beginning`, or None if it does."""
+    """Return why no usable snapshot replaces the events before `beginning`, or None if nothing is lacking."""
     snapshot, lacking = beginning.snapshot, f"the file lacks its events before version {beginning.version}"
     if snapshot is None:
         return f"{lacking} and has no snapshot of them" if beginning.version else None
@@ -301,7 +312,7 @@ def _why_not_continued(last: Event, first: Event) -> str | None:
     begins = f"the file has it from version {first.version}"
     if last.version != first.version - 1:
         return f"{begins}, but in the store it ends at {last.version}"
-    # The file does not name the event before `first`. Only the times can show that `last` is a different one.
+    # The file does not identify the event before `first`. Only timestamps can show that `last` is not that event.
     if last.clock_us > max(first.epoch_us, first.clock_us):
         return f"{begins}, but the store has other, newer events before that version"
     return None

@@ -83,7 +83,7 @@ def time_calls(seconds: float) -> _Timings:
 def _cpu_s(work: Callable[[], object], seconds: float) -> float:
     work()
     rounds, took_s = 1, 0.0
-    # The clock is read once for all rounds, because reading it takes longer than the shortest call.
+    # Time the whole loop instead of each call, because reading the clock takes longer than the fastest call.
     while took_s < seconds / 2:
         rounds, began = 2 * rounds, time.process_time()
         for _ in range(rounds):

@@ -67,7 +67,7 @@ async def to_shoal(bench: Bench) -> list[Row]:
 
 
 async def backlog_memory(bench: Bench) -> list[Row]:
-    """Compare the peak memory of a node that sends a large backlog with that for a tenth of it."""
+    """Compare a node's peak memory while sending a large backlog and while sending one a tenth of the size."""
     events = bench.sizes.large_events
     small, large = [await bench.run_job(float, peak_megabytes, count) for count in (events // 10, events)]
     ratio = Ratio(large / small, f"a backlog of {events // 10:,}", small)
@@ -235,7 +235,7 @@ def _mosquitto() -> str | None:
 
 
 async def receive(directory: str, events: int) -> Seconds:
-    """Queue messages for paho and for a paused node, then let each take them in turn. Runs in a child process."""
+    """Time a plain paho client and then a node as each drains its queue at a broker. Runs in a child process."""
     from paho.mqtt import client as paho
     from paho.mqtt import enums, publish
 

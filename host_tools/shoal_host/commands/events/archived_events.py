@@ -20,9 +20,10 @@ from shoal_host.terminal.exits import Failure
 
 
 def find_files(directories: Sequence[Path], store: str, stream_id: str) -> list[ArchiveFile]:
-    """Return the files of a stream. Raises NotFound, OSError, and Failure rather than mix unrelated stores.
+    """Return the archive files of a stream. Raises NotFound and OSError.
 
-    A directory is either an archive, or the folder of one store in it. Folders that the user names are always merged.
+    Each directory is either a whole archive, or the folder of one store within an archive. Raises Failure if searching
+    an archive would mix unrelated stores. Store folders that the user names directly are always merged.
     """
     name, of_store = stream_folder(stream_id), re.compile(rf"{readable_name(store)}-[0-9a-f]{{16}}")
     named = [each for each in directories if (each / name).exists()]
@@ -93,7 +94,7 @@ class ArchivedStream:
             self._readable[file] = last
 
     def missing(self) -> list[tuple[int, int]]:
-        """Return the first and last version of each range that no file holds, or only a file found to be damaged."""
+        """Return the first and last version of each gap. Versions that were lost to damage in a file count as gaps."""
         gaps, wanted = [], self._low
         for first, last in sorted((file.first, last) for file, last in self._readable.items()):
             if first <= last:

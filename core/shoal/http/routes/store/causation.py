@@ -61,16 +61,16 @@ class ChainRead(CauseRead, frozen=True, kw_only=True):
 
 
 class GraphRead(ChainRead, frozen=True, kw_only=True):
-    """Returns the event's root cause and everything that it caused. The formats `dot` and `mermaid` are text.
+    """Returns the event's root cause and all effects of that root. The formats `dot` and `mermaid` are text.
 
-    If no event has the id, it is read as a correlation id, and the graph has the events of that correlation.
+    If no event has the given id, the id is treated as a correlation id, and the graph has that correlation's events.
     """
 
     format: Literal["json", "dot", "mermaid"] = "json"
 
 
 class EventInTrace(event_json.RecordedEvent, frozen=True):
-    """A stored event. `ambiguous` is true if it was chosen as a cause, and other streams have its id too."""
+    """A stored event. `ambiguous` is true if it was chosen as a cause from several events that have the same id."""
 
     ambiguous: bool = False
 

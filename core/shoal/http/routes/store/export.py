@@ -21,7 +21,7 @@ from shoal.store.transfer.exporting import Export
 from shoal.types import EventFilter
 
 EXPORTS_AT_ONCE: Final = 4
-"""Each export holds one page of events in memory."""
+"""The limit on concurrent exports. Each export holds one page of events in memory."""
 
 _MEDIA: Final = {
     "jsonl": negotiation.NDJSON,
@@ -74,7 +74,7 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     writer = Writer(await source.start(), compression_of(name))
     first = await asyncio.to_thread(
         writer.encode, ()
-    )  # fails before the status is sent if a library is missing
+    )  # a missing compression library raises here, before the HTTP status is sent
     headers = {"Cache-Control": "no-store", "Content-Disposition": f'attachment; filename="{name}"'}
     response = call.in_parts(_MEDIA[suffix], headers=headers | call.context.reply_headers(call.store))
     if call.head_only:
