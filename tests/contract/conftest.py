@@ -31,7 +31,7 @@ names = (f"contract-{number}" for number in count())
 
 PAGED_IN_SOAK = (
     *("test_append", "test_skip_known", "test_event_ids", "test_limits", "test_payloads", "test_deleting"),
-    *("test_settling", "test_consumers", "test_matching"),
+    *("test_settling", "test_consumers", "test_matching", "test_definitions", "test_occurred_at"),
 )
 """Modules that read few events. Only `make soak` runs them with small pages."""
 

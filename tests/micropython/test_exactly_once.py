@@ -99,8 +99,8 @@ def sensor(request, tmp_path, libraries, node):
 @pytest.mark.parametrize(
     ("names", "form", "rounds"),
     [
-        ("a", "py", 1),
-        ("abc", "mpy", 1),
+        ("a", "mpy", 1),
+        pytest.param("abc", "mpy", 1, marks=pytest.mark.soak),
         pytest.param("a", "mpy", 8, marks=pytest.mark.soak),
         pytest.param("abc", "py", 8, marks=pytest.mark.soak),
     ],

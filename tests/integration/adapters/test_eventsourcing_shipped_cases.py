@@ -1,6 +1,6 @@
 """The test cases that the `eventsourcing` library ships for persistence modules, embedded and remote.
 
-`make soak` runs the three cases that keep many threads busy for seconds, and the remote measurements of speed.
+`make soak` runs the three cases that keep many threads busy for seconds, and all cases with a remote store.
 """
 
 from __future__ import annotations
@@ -171,3 +171,5 @@ for _case in (
     for _place in ("embedded", "remote"):
         _name = f"Test{_case.__name__}{_place.title()}"
         globals()[_name] = pytest.mark.usefixtures(_place)(type(_name, (_case,), {"__test__": True}))
+        if _place == "remote":
+            pytest.mark.soak(globals()[_name])
