@@ -81,12 +81,3 @@ def remote(no_store, monkeypatch, node_loop, shoald):
 @pytest.fixture(params=["embedded", "remote"])
 def either(request):
     request.getfixturevalue(request.param)
-
-
-@pytest.hookimpl(tryfirst=True)  # This hook must run before pytest selects tests by their marks.
-def pytest_collection_modifyitems(items):
-    for item in items:
-        if "test_eventsourcing" in item.nodeid and item.nodeid.endswith(
-            ("Remote::test_performance", "Remote::test_concurrent_throughput")
-        ):
-            item.add_marker(pytest.mark.soak)
