@@ -249,7 +249,7 @@ async def test_readings_continue_while_keys_kill_and_restart_nodes(tmp_path: Pat
     async with terminal(tmp_path / "data", "--agent", "--interval", "0.2") as screen:
         assert screen.process.stderr is not None
         assert b"starting 3 nodes" in await asyncio.wait_for(screen.process.stderr.readline(), PATIENCE_S)
-        leads = await screen.shows(" leads; ")
+        leads = await screen.shows(" is the leader. ")
         leader = leads.split()[0]
         assert "k2 and Enter kill node 2" in await screen.shows("k2")
         await screen.shows("cpu")
