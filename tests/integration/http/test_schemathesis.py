@@ -39,6 +39,10 @@ include-path-regex = "^/v1/(series|related)$"  # each needs one of two optional 
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
+include-path-regex = "/(version_at|aggregate|scavenge|export)$"  # a time that looks like seconds is refused
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
 include-path = "/v1/mp/releases/{target}"  # the manifest must describe the files
 checks.positive_data_acceptance.enabled = false
 
