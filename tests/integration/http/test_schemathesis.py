@@ -39,7 +39,7 @@ include-path-regex = "^/v1/(series|related)$"  # each needs one of two optional 
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
-include-path-regex = "/(version_at|aggregate|scavenge|export)$"  # a time that looks like seconds is refused
+include-path-regex = "/(version_at|aggregate|export)$"  # a time that looks like seconds is refused
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
