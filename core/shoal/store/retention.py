@@ -276,7 +276,7 @@ class LocalRetention(Retention):
                     continue
                 except (
                     ArchiveUnavailable
-                ) as error:  # health reports it, and streams without this archive go on
+                ) as error:  # health reports it, and streams without this archive continue
                     failed.add(error.facts["archive"])
                 else:
                     removed += done.events

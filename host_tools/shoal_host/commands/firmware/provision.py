@@ -85,7 +85,7 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
     try:
         previous = read_record(card, block, Provisioning)
     except ValueError:
-        previous = None  # a damaged record is treated as missing, and is written anew
+        previous = None  # a damaged record is treated as missing, and is written again
     if previous is not None:
         if node_id not in {None, previous.node_id}:
             raise Failure(
