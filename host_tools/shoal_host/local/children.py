@@ -21,11 +21,20 @@ _LAST_LINES: Final = 20
 _LINE_BYTES: Final = 64 * 1024
 
 
+def tied_to_parent(*command: str) -> tuple[str, ...]:
+    """Wrap `command`, so that it gets SIGTERM when the thread that starts it ends."""
+    return sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid()), *command
+
+
 async def spawn(*command: str, stdout: int = DEVNULL, stderr: int = PIPE, **options: Any) -> Process:
     """Start a child process that exits with its parent. It runs in its own session, so Ctrl-C does not reach it."""
-    wrapper = (sys.executable, "-I", "-S", die_with_parent.__file__, str(os.getpid()))
     return await asyncio.create_subprocess_exec(
-        *wrapper, *command, stdin=DEVNULL, stdout=stdout, stderr=stderr, start_new_session=True, **options
+        *tied_to_parent(*command),
+        stdin=DEVNULL,
+        stdout=stdout,
+        stderr=stderr,
+        start_new_session=True,
+        **options,
     )
 
 

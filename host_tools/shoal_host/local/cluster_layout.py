@@ -58,6 +58,11 @@ def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
     return options
 
 
+def jetstream_options(urls: Sequence[str], place: Place, _places: Sequence[Place]) -> list[str]:
+    """Return the `shoald` options for a node whose log is on the NATS servers at `urls`."""
+    return ["--node-id", place.node_id, "--mode", "jetstream", "--nats", ",".join(urls)]
+
+
 def places_in(data_dir: Path, listen: str, count: int) -> list[Place]:
     """Lay out nodes n1, n2, ... below `data_dir`, on consecutive ports from that of `listen`. Raises ConfigError.
 
