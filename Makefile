@@ -180,7 +180,7 @@ wheel: $(DEV)  ## Build the wheel, and import it from an environment of its own.
 .PHONY: pins
 pins: check-python  ## Renew constraints.txt with the newest versions. Run `make test` afterwards.
 	rm -rf build/pins && $(PYTHON) -m venv build/pins
-	PIP_CONSTRAINT= build/pins/bin/python -m pip install --quiet --editable '.[host,mp,esp,otel,speed,parquet,eventsourcing,bench,dev,page-test]'
+	PIP_CONSTRAINT= build/pins/bin/python -m pip install --quiet --editable '.[host,mp,esp,otel,speed,parquet,eventsourcing,jetstream,bench,dev,page-test]'
 	{ sed '/^[^#]/,$$d' constraints.txt; build/pins/bin/python -m pip freeze --exclude-editable | grep '=='; } > build/constraints.txt
 	mv build/constraints.txt constraints.txt
 
@@ -212,7 +212,7 @@ $(RUN): pyproject.toml constraints.txt | $(BIN)/python
 
 $(DEV): $(RUN)
 	@echo "installing what the tests need into $(VENV) ..."
-	$(INSTALL) '.[host,mp,otel,speed,parquet,eventsourcing,dev]'
+	$(INSTALL) '.[host,mp,otel,speed,parquet,eventsourcing,jetstream,dev]'
 	@echo "compiling the tests ..."  # once, not once in each of pytest's processes
 	-@$(BIN)/pytest --collect-only --quiet >/dev/null
 	@touch $@
@@ -235,5 +235,5 @@ $(PAGE): $(DEV) tests/page/package.json
 
 $(BENCH): $(RUN)
 	@echo "installing what the benchmark compares with into $(VENV) ..."
-	$(INSTALL) '.[host,bench]'
+	$(INSTALL) '.[host,jetstream,bench]'
 	@touch $@

@@ -23,17 +23,20 @@ from shoal.config.converters import (
     to_address,
     to_archives,
     to_boolean,
+    to_nats_servers,
     to_origin,
     to_path,
     to_reachable,
     whole,
 )
 from shoal.config.settings import (
+    DEFAULT_JETSTREAM_CLUSTER,
     DEFAULT_STORE,
     Config,
     DiscoveryConfig,
     HttpConfig,
     Mode,
+    NatsConfig,
     StorageConfig,
     StoreConfig,
     StoreSettings,
@@ -45,12 +48,14 @@ __all__ = (
     "CLUSTER_BODY_BYTES",
     "CONFIGURATION",
     "CONFIG_FILE_VARIABLE",
+    "DEFAULT_JETSTREAM_CLUSTER",
     "DEFAULT_STORE",
     "Config",
     "DiscoveryConfig",
     "HttpConfig",
     "Key",
     "Mode",
+    "NatsConfig",
     "StorageConfig",
     "StoreConfig",
     "StoreSettings",
@@ -118,7 +123,7 @@ _MS = whole(1, _DAY_MS)
 _POOL = whole(1, 256)
 _BYTES = whole(64 * 1024, 2**40)
 _COUNT = whole(1, 1_000_000)
-_MODE = choice("single", "cluster")
+_MODE = choice("single", "cluster", "jetstream")
 _LEVEL = choice("debug", "info", "warning", "error")
 _METHODS = several(choice("multicast", "mdns", "k8s", "static"))
 _HOSTS_DOC = "additional names allowed in the Host header when the node runs without access tokens"
@@ -127,6 +132,9 @@ _TLS_DOC = "certificate for HTTPS in a cluster: http.tls_cert, or the one in tls
 _METHODS_DOC = "how nodes of a cluster find each other: multicast, mdns, k8s, static, or none"
 _SERVICE = matching(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,251}[A-Za-z0-9])?", "the DNS name of a headless service")
 _HOST = matching(r"[a-z0-9_:]([a-z0-9_.:-]{0,251}[a-z0-9])?", "a host name in lower case, without a port")
+_NATS_NAME: Final = r"[A-Za-z0-9_-]{1,64}"
+_DOMAIN = matching(_NATS_NAME, "1 to 64 letters, digits, '_' or '-'")
+_MONITOR = matching(r"https?://[^\s/?#@]+/?", "URLs without a user or a path, such as http://HOST:8222")
 _HANDLERS = several(choice("logger", "opentelemetry"))
 
 CONFIGURATION: Final[tuple[Key, ...]] = (
@@ -154,8 +162,20 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "HOST:PORT",
     ),
     Key("node_id", _ID, "name of this node; generated at the first start", "--node-id", "ID"),
-    Key("cluster_id", _ID, "id of the cluster; generated at the first start", "--cluster-id", "ID"),
-    Key("mode", _MODE, "whether this node works alone or in a cluster", "--mode", "single|cluster"),
+    Key(
+        "cluster_id",
+        _ID,
+        "id of the cluster; generated at the first start. On JetStream it names the log, and is `default` if not set",
+        "--cluster-id",
+        "ID",
+    ),
+    Key(
+        "mode",
+        _MODE,
+        "whether this node works alone, in a cluster, or in a cluster on NATS JetStream",
+        "--mode",
+        "single|cluster|jetstream",
+    ),
     Key(
         "bootstrap_expect",
         whole(0, 9),
@@ -268,6 +288,54 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     ),
     Key("discovery.secret", _SECRET, "shared key that signs the beacons; it is never sent", metavar="TEXT"),
     Key("discovery.secret_file", to_path, "file that contains discovery.secret", "--secret-file", "FILE"),
+    Key("nats.servers", to_nats_servers, "URLs of the NATS servers; tls:// requires TLS", "--nats", "URLS"),
+    Key(
+        "nats.credentials_file",
+        to_path,
+        "NATS credentials file (.creds), or a file with a user's NKey seed",
+        "--nats-credentials",
+        "FILE",
+    ),
+    Key(
+        "nats.ca_file",
+        to_path,
+        "authority of the NATS servers' certificates (PEM); by default those of the system",
+        "--nats-ca",
+        "FILE",
+    ),
+    Key("nats.cert_file", to_path, "client certificate, if NATS asks for one (PEM)", metavar="FILE"),
+    Key("nats.key_file", to_path, "private key of nats.cert_file (PEM)", metavar="FILE"),
+    Key("nats.domain", _DOMAIN, "JetStream domain, if the servers are leaf nodes", metavar="NAME"),
+    Key(
+        "nats.replicas",
+        whole(1, 5),
+        "number of NATS servers that store the log; by default 3, or 1 on a server without a cluster",
+    ),
+    Key(
+        "nats.monitor_urls",
+        several(_MONITOR),
+        "monitoring ports of all NATS servers, which show whether they sync each write",
+        "--nats-monitor",
+        "URLS",
+    ),
+    Key(
+        "nats.system_credentials_file",
+        to_path,
+        "credentials file of the NATS system account, which shows the same as nats.monitor_urls",
+        metavar="FILE",
+    ),
+    Key(
+        "nats.sync_interval",
+        choice("always"),
+        "declares that all NATS servers have `sync_interval: always`, where the node cannot see it",
+        metavar="always",
+    ),
+    Key(
+        "nats.allow_anonymous",
+        to_boolean,
+        "whether to accept a NATS server that is not on loopback and asks for no credentials",
+        metavar="true|false",
+    ),
 )
 
 _STORE_KEYS: Final[Mapping[str, Converter]] = {
@@ -350,7 +418,8 @@ def _convert(label: str, convert: Converter, raw: Any) -> Any:
     try:
         return convert(raw)
     except ValueError as error:
-        given = "" if "secret" in label.lower() else f", not {one_line(repr(raw))}"
+        may_hold_secret = re.search(r"secret|nats.(servers|monitor)", label, re.IGNORECASE)
+        given = "" if may_hold_secret else f", not {one_line(repr(raw))}"
         raise ConfigError(label, f"{error}{given}") from error
 
 
@@ -394,6 +463,8 @@ def _build(values: Values, stores: tuple[StoreConfig, ...]) -> Config:
     tls_dir = parts[""].get("tls_dir")
     if tls_dir is not None and (parts[""].get("mode") != "cluster" or parts["http"].get("tls") == "cluster"):
         parts["http"] = {"tls_cert": tls_dir / "cert.pem", "tls_key": tls_dir / "key.pem"} | parts["http"]
+    if parts[""].get("mode") == "jetstream":
+        parts[""].setdefault("cluster_id", DEFAULT_JETSTREAM_CLUSTER)
     return Config(
         **parts[""],
         stores=stores,
@@ -401,6 +472,7 @@ def _build(values: Values, stores: tuple[StoreConfig, ...]) -> Config:
         limits=Limits(**parts["limits"]),
         http=HttpConfig(**parts["http"]),
         discovery=DiscoveryConfig(**parts["discovery"]),
+        nats=NatsConfig(**parts["nats"]),
     )
 
 
@@ -430,13 +502,33 @@ def _check(config: Config) -> Config:
         )
     if in_cluster and "k8s" in discovery.methods and discovery.k8s_service is None:
         raise ConfigError("discovery.k8s_service", "set it to the nodes' headless service, or disable k8s")
-    if in_cluster and limits.body_bytes > CLUSTER_BODY_BYTES:
+    if config.mode != "single" and limits.body_bytes > CLUSTER_BODY_BYTES:
         raise ConfigError("limits.body_bytes", f"must be at most {CLUSTER_BODY_BYTES} in a cluster")
     if len(config.stores) > http.max_stores:
         raise ConfigError(
             "http.max_stores", f"must be at least {len(config.stores)}, the number of configured stores"
         )
+    _check_nats(config)
     return config
+
+
+def _check_nats(config: Config) -> None:
+    nats = config.nats
+    if config.mode != "jetstream":
+        if nats.servers:
+            raise ConfigError("nats.servers", 'set mode to "jetstream", or leave it out')
+        return
+    if not nats.servers:
+        raise ConfigError("nats.servers", "name the NATS servers, such as --nats nats://127.0.0.1:4222")
+    if re.fullmatch(_NATS_NAME, config.cluster_id or "") is None:
+        raise ConfigError("cluster_id", "write it without '.', which NATS does not allow in a stream's name")
+    if (nats.cert_file is None) != (nats.key_file is None):
+        missing = "nats.cert_file" if nats.cert_file is None else "nats.key_file"
+        raise ConfigError(missing, "set both the certificate and its key")
+    if len({url.partition("//")[2].rpartition("@")[0] for url in nats.servers} - {""}) > 1:
+        raise ConfigError("nats.servers", "write the same user and password, or the same token, in each URL")
+    if nats.replicas == 2:
+        raise ConfigError("nats.replicas", "write 3, because with 2 the loss of either server stops the log")
 
 
 def _unknown(name: str, known: Mapping[str, Any]) -> str:

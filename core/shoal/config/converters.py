@@ -139,6 +139,27 @@ def to_origin(value: Any) -> str:
     return text.removesuffix({"http": ":80", "https": ":443"}[scheme])
 
 
+def to_nats_servers(value: Any) -> tuple[str, ...]:
+    """Validate URLs of NATS servers, given in a list or separated by commas. The error never repeats a URL."""
+    texts = value if isinstance(value, list | tuple) else [value]
+    urls = [url.strip() for text in texts for url in to_text(text).split(",")]
+    return tuple(dict.fromkeys(map(_to_nats_url, urls)))
+
+
+def _to_nats_url(url: str) -> str:
+    parts = re.fullmatch(
+        r"(?:(nats|tls)://)?([^\s/?#@\[\]]+@)?([\w.-]+|\[[0-9a-f:.]+\])(?::([0-9]{1,5}))?/?",
+        url,
+        re.ASCII | re.IGNORECASE,
+    )
+    if parts is None or not url.isascii() or not 0 < int(parts[4] or 4222) < 65_536:
+        raise ValueError(
+            "write URLs such as tls://HOST:4222 or nats://USER:PASSWORD@HOST:4222, separated by commas; "
+            "percent-encode special characters in a password"
+        )
+    return f"{(parts[1] or 'nats').lower()}://{parts[2] or ''}{parts[3]}:{parts[4] or 4222}"
+
+
 def choice(*choices: str) -> Converter:
     """Return a converter that accepts only the strings in `choices`."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Final, Literal
 
@@ -9,9 +10,10 @@ import msgspec
 
 from shoal.types import Limits
 
-Mode = Literal["single", "cluster"]
+Mode = Literal["single", "cluster", "jetstream"]
 
 DEFAULT_STORE: Final = "main"
+DEFAULT_JETSTREAM_CLUSTER: Final = "default"
 _MIB: Final = 1024 * 1024
 
 
@@ -83,6 +85,31 @@ class DiscoveryConfig(msgspec.Struct, frozen=True):
         return f"DiscoveryConfig({self.methods}, {self.multicast_addr}:{self.port}, secret={hidden})"
 
 
+class NatsConfig(msgspec.Struct, frozen=True):
+    """How a node in the mode `jetstream` reaches NATS, and what the operator declares about the servers."""
+
+    servers: tuple[str, ...] = ()
+    credentials_file: Path | None = None
+    ca_file: Path | None = None
+    cert_file: Path | None = None
+    key_file: Path | None = None
+    domain: str | None = None
+    replicas: int | None = None
+    monitor_urls: tuple[str, ...] = ()
+    system_credentials_file: Path | None = None
+    sync_interval: Literal["always"] | None = None
+    allow_anonymous: bool = False
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """The URLs of the servers without passwords and tokens. Only these may be shown."""
+        return tuple(re.sub(r"//.*@", "//", url) for url in self.servers)
+
+    def __repr__(self) -> str:
+        """Hide passwords and tokens, because the result may be logged."""
+        return f"NatsConfig({self.addresses})"
+
+
 class Config(msgspec.Struct, frozen=True):
     """The whole configuration of a node."""
 
@@ -109,6 +136,7 @@ class Config(msgspec.Struct, frozen=True):
     limits: Limits = Limits()
     http: HttpConfig = HttpConfig()
     discovery: DiscoveryConfig = DiscoveryConfig()
+    nats: NatsConfig = NatsConfig()
     agent_socket: Path | None = None
     archives: dict[str, Path] = {}
 

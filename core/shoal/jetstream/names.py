@@ -1,0 +1,21 @@
+"""The names of the streams and subjects that one cluster uses in NATS."""
+
+from __future__ import annotations
+
+
+class Names:
+    """Every name contains the cluster id, so that NATS permissions can keep the clusters of one account apart."""
+
+    def __init__(self, cluster_id: str, domain: str | None = None) -> None:
+        self.cluster_id = cluster_id
+        self.api = "$JS.API" if domain is None else f"$JS.{domain}.API"
+        self.stream = f"shoal-{cluster_id}"
+        self.bucket = f"shoal-{cluster_id}"
+        self.bucket_stream = f"OBJ_{self.bucket}"
+        # The rest are prefixes of subjects.
+        self.log = f"shoal.{cluster_id}"  # The stream stores `log.KIND`.
+        self.live = f"shoal-live.{cluster_id}"  # NATS republishes each stored message as `live.KIND`.
+        self.beat = f"shoal-beat.{cluster_id}"  # Heartbeats, which are not stored.
+        self.forward = f"shoal-pass.{cluster_id}"  # Requests from node to node, which are not stored.
+        self.inbox = f"shoal-inbox.{cluster_id}"  # Responses.
+        self.objects = f"$O.{self.bucket}"  # The bucket stores `objects.C.ID` and `objects.M.NAME`.
