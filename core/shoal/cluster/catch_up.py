@@ -141,7 +141,7 @@ class CatchUp:
         return importer
 
     def _for_a_witness(self, chunk: bytes) -> ManifestOnly | None:
-        return for_a_witness(chunk, self._node.config.cluster_id, self._node.driver.own)
+        return for_a_witness(chunk, self._node.config.cluster_id, self._node.consensus.own)
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -189,7 +189,7 @@ class CatchUp:
                 del self._sending[sending.node_id]
 
     async def _send_copy(self, sending: _Sending, exporter: Exporter) -> None:
-        members = self._node.driver.core.configuration.members
+        members = self._node.consensus.configuration.members
         witness = any(m.witness and m.node_id == sending.node_id for m in members)
         if witness:
             # A witness receives only the copy's first part. Commit the databases now, so that this part already lists

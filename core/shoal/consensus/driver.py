@@ -31,7 +31,7 @@ from shoal.raft.entries import LogStart
 from shoal.raft.errors import ChangeRefused, NotLeader
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import Configuration, Member
-from shoal.raft.messages import Entry, Message, Ready, Role
+from shoal.raft.messages import Append, Entry, Message, Ready, Role
 from shoal.raft.node import RaftNode
 from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
@@ -53,13 +53,8 @@ FIRST_MS: Final = 1_000
 class RaftDriver:
     """Proposes, replicates and delivers entries. Implements shoal.store.common.ports.Consensus.
 
-    It uses these callbacks:
-
-    - `take` receives the committed entries in order, except for those that this node proposed. For such an entry, the
-      proposal's `done` callback receives a `Proposed` instead.
-    - `changed` is called when the role, leader or configuration may have changed.
-    - `failed` is called when the log can no longer be trusted.
-    - `accepts` filters messages. A rejected message is dropped, as if the network had lost it.
+    The callback `failed` is called when the log can no longer be trusted. A message with entries that the node does not
+    accept is dropped, as if the network had lost it.
     """
 
     def __init__(
@@ -84,7 +79,7 @@ class RaftDriver:
         self._loop = asyncio.get_running_loop()
         self.peers: Peers = NoPeers()
         self.take: Callable[[Sequence[Entry]], None] = lambda _: None
-        self.accepts: Callable[[Message], bool] = lambda _: True
+        self.accepts: Callable[[Sequence[Entry]], bool] = lambda _: True
         self.changed: Callable[[], None] = lambda: None
         self.behind: Callable[[str], None] = lambda _: None
         self.response_time = ResponseTime()
@@ -135,6 +130,40 @@ class RaftDriver:
         """Whether this node accepts proposals."""
         return self.core.serves
 
+    @property
+    def has_lease(self) -> bool:
+        """Always true, because a leader that hears from no quorum steps down by itself."""
+        return True
+
+    @property
+    def configuration(self) -> Configuration:
+        """The latest configuration in the log, which is in force even before it is committed."""
+        return self.core.configuration
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this node is the only voter."""
+        return self.core.is_alone
+
+    @property
+    def is_witness(self) -> bool:
+        """Whether the configuration makes this node a witness."""
+        return self.core.is_witness
+
+    @property
+    def durable_index(self) -> int:
+        """The index of the last committed entry that is synced to this node's journal."""
+        return min(self.core.log.commit, self.core.log.durable)
+
+    @property
+    def replicated_index(self) -> int:
+        """The highest index that all members with databases have stored, as far as this node knows."""
+        return self.core.everywhere
+
+    def dropped(self, first_index: int) -> None:
+        """Note that the journal now begins at `first_index`. A member that needs earlier entries gets a copy."""
+        self.core.dropped(first_index)
+
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
     ) -> None:
@@ -171,7 +200,7 @@ class RaftDriver:
 
     def receive(self, node_id: str, message: Message) -> None:
         """Pass a message from an authenticated member to the Raft core, and schedule the resulting work."""
-        if not self.accepts(message):
+        if isinstance(message, Append) and not self.accepts(message.entries):
             return
         try:
             self.core.step(node_id, message, self._clock.monotonic_ms())

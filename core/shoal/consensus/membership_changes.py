@@ -7,13 +7,12 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from shoal.consensus.driver import RaftDriver
 from shoal.errors import InvalidRequest, NoLeader, Timeout, Unavailable
 from shoal.raft import membership
 from shoal.raft.errors import ChangeRefused
 from shoal.raft.log import Configuration
 from shoal.raft.membership import after_change
-from shoal.store.common.ports import Superseded
+from shoal.store.common.ports import Consensus, Superseded
 
 CHANGE_S: Final = 10.0
 """How long to wait for a change to be committed. After this timeout, the outcome of the change is unknown."""
@@ -26,13 +25,13 @@ _log = logging.getLogger("shoal.cluster")
 class MembershipChanges:
     """All changes of the group's configuration go through this class."""
 
-    def __init__(self, driver: RaftDriver) -> None:
-        self._driver = driver
+    def __init__(self, consensus: Consensus) -> None:
+        self._consensus = consensus
         self._lock = asyncio.Lock()
 
     def require_leader(self) -> None:
         """Raise NoLeader unless this node is the leader."""
-        if not self._driver.serves:
+        if not self._consensus.serves:
             raise NoLeader("only the leader can do this, and this node is not the leader: try again")
 
     async def make(self, change: Change) -> None:
@@ -42,10 +41,11 @@ class MembershipChanges:
         """
         async with self._lock:
             self.require_leader()
-            before = self._driver.core.configuration
+            before = self._consensus.configuration
             try:
                 after = change(before)
-                membership.check_change(before, after)
+                if before.members:  # a log that the nodes do not replicate themselves has no members
+                    membership.check_change(before, after)
             except ChangeRefused as error:
                 raise InvalidRequest(str(error), pointer="node_id") from error
             if after != before:
@@ -70,7 +70,7 @@ class MembershipChanges:
         """Commit a configuration. Raises Unavailable or one of its subclasses."""
         try:
             async with asyncio.timeout(CHANGE_S):
-                await self._driver.change(after_change(self._driver.core.configuration, configuration))
+                await self._consensus.change(after_change(self._consensus.configuration, configuration))
         except ChangeRefused as error:
             raise Unavailable(str(error)) from error
         except Superseded:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from shoal.consensus.driver import RaftDriver
 from shoal.storage.disk.workers import Worker
 from shoal.storage.engine.engine import Report
 from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.journal import Journal
+from shoal.store.common.ports import Consensus
 
 SEGMENTS_KEPT = 8
 """The maximum number of segments kept for lagging members.
@@ -25,7 +25,7 @@ class JournalRetention:
         self,
         journal: Journal,
         writer: Writer,
-        driver: RaftDriver,
+        consensus: Consensus,
         *,
         journal_worker: Worker,
         helper: Worker,
@@ -33,7 +33,7 @@ class JournalRetention:
     ) -> None:
         self._journal = journal
         self._writer = writer
-        self._driver = driver
+        self._consensus = consensus
         self._journal_worker = journal_worker
         self._helper = helper
         self._failed = failed
@@ -56,14 +56,12 @@ class JournalRetention:
             self._helper.submit(self._journal.prepare_spare, self._prepared)
 
     def _not_needed_through(self, index: int) -> int:
-        core = self._driver.core
-        surplus = 0 if core.is_witness else self._journal.surplus_through(SEGMENTS_KEPT)
-        return min(index, max(core.everywhere, surplus))
+        surplus = 0 if self._consensus.is_witness else self._journal.surplus_through(SEGMENTS_KEPT)
+        return min(index, max(self._consensus.replicated_index, surplus))
 
     def shorten(self) -> None:
         """On a witness, drop the segments whose entries every full member has stored."""
-        log = self._driver.core.log
-        self._drop_through(self._not_needed_through(min(log.commit, log.durable)))
+        self._drop_through(self._not_needed_through(self._consensus.durable_index))
         if self._journal.needs_spare():
             self.prepare()
 
@@ -82,7 +80,7 @@ class JournalRetention:
     def _dropped(self, outcome: object) -> None:
         self._dropping = False
         self._done(outcome)
-        self._driver.core.dropped(self._journal.first_index)
+        self._consensus.dropped(self._journal.first_index)
 
     def _done(self, outcome: object) -> None:
         if isinstance(outcome, BaseException):

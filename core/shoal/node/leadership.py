@@ -1,4 +1,4 @@
-"""Exposes Raft leadership to the stores of a node, and reacts to changes of leader."""
+"""Exposes leadership to the stores of a node, and reacts to changes of leader."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Final
 
 from shoal import telemetry
 from shoal.base.futures import fail, resolve
-from shoal.consensus.driver import RaftDriver
 from shoal.errors import NoLeader, ShoalError
 from shoal.node.stores import Stores
+from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.sequencer import Sequencer
 
 RETRY_S: Final = 1.0
@@ -23,8 +23,8 @@ PATIENCE_MS: Final = 2_000
 _log = logging.getLogger("shoal.node")
 
 
-class RaftLeadership:
-    """Implements shoal.store.pipeline.context.Leadership with Raft.
+class NodeLeadership:
+    """Implements shoal.store.pipeline.context.Leadership.
 
     The callbacks in `on_change` run when role, leader, term or members may have changed. The leader awaits
     `begin_group` before it creates the group's first store.
@@ -32,14 +32,14 @@ class RaftLeadership:
 
     def __init__(
         self,
-        driver: RaftDriver,
+        consensus: Consensus,
         sequencer: Sequencer,
         wanted_stores: Iterable[str],
         now_ms: Callable[[], int],
         *,
         begin_group: Callable[[], Awaitable[None]],
     ) -> None:
-        self._driver = driver
+        self._consensus = consensus
         self._now_ms = now_ms
         self._begin_group = begin_group
         self._leaderless_ms = now_ms()
@@ -63,41 +63,46 @@ class RaftLeadership:
     @property
     def term(self) -> int:
         """The current term."""
-        return self._driver.core.term
+        return self._consensus.term
 
     @property
     def feature_level(self) -> int:
         """The feature level in force."""
-        return self._driver.core.configuration.feature_level
+        return self._consensus.configuration.feature_level
 
     @property
     def has_others(self) -> bool:
-        """Whether there are other voters."""
-        return not self._driver.core.is_alone
+        """Whether another node could become the leader."""
+        return not self._consensus.is_alone
 
     @property
     def serves(self) -> bool:
         """Whether this node is the leader and has applied an entry of its own term."""
-        return self._driver.core.serves and self._sequencer.decider.applied_term == self._driver.core.term
+        return self._consensus.serves and self._sequencer.decider.applied_term == self._consensus.term
 
     @property
     def has_decided_all(self) -> bool:
-        """Whether this node is the leader, is ready to serve, and has applied every committed entry."""
-        return self.serves and self._driver.core.log.commit <= self._sequencer.decider.applied_index
+        """Whether this node is the leader, holds its lease, and has applied every committed entry."""
+        consensus = self._consensus
+        return (
+            self.serves
+            and consensus.has_lease
+            and consensus.commit_index <= self._sequencer.decider.applied_index
+        )
 
     @property
     def leader(self) -> str | None:
         """The id of the leader, if one is known."""
-        return self._driver.core.leader
+        return self._consensus.leader
 
     def require_leader(self) -> None:
         """Raise an error that explains the cause if there has been no leader for longer than `PATIENCE_MS`."""
-        if self._driver.core.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
+        if self._consensus.leader is None and self._now_ms() - self._leaderless_ms > PATIENCE_MS:
             raise self.why_leaderless()
 
     async def read_index(self, *, confirmed: bool) -> int:
         """The index that must be applied before a read. Raises NoLeader."""
-        return await self._driver.read_index(confirmed=confirmed)
+        return await self._consensus.read_index(confirmed=confirmed)
 
     def changed(self) -> None:
         """Called when role, leader, term or members may have changed, or an entry of a new term was applied."""
@@ -140,7 +145,7 @@ class RaftLeadership:
                     if name not in stores.by_name:
                         await stores.make(name)
             except ShoalError as error:
-                if self._driver.core.is_alone and not self.made.done():
+                if self._consensus.is_alone and not self.made.done():
                     fail(self.made, error)
                     return
                 _log.warning("not all configured stores could be created; trying again: %s", error)

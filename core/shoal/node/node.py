@@ -7,7 +7,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from random import Random
@@ -19,7 +19,6 @@ from shoal.base.futures import fail
 from shoal.base.ids import EventIds
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
-from shoal.consensus.log_io import read_start, require_only_member, write_first_configuration
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
@@ -28,12 +27,12 @@ from shoal.node.clock_watch import ClockWatch
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
-from shoal.node.leadership import RaftLeadership
+from shoal.node.leadership import NodeLeadership
+from shoal.node.resources import Resources, open_raft
 from shoal.node.shared_clock import SharedClock
 from shoal.node.stores import Stores
 from shoal.raft.history import history_id
-from shoal.raft.log import Member, level_at
-from shoal.raft.node import RaftNode
+from shoal.raft.log import level_at
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import FreeSpace, Reserve, is_disk_full
@@ -43,12 +42,14 @@ from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.engine.writer import Writer
+from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import Lock, Opened, explained, mark_damaged, mark_diverged, recover
 from shoal.storage.tables.database import require_safe_sqlite
 from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly
 from shoal.storage.verify import Verification, verify_file
+from shoal.store.common.ports import Consensus
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.forwarding import Forwarding
 from shoal.store.pipeline.sequencer import Sequencer
@@ -90,9 +91,14 @@ class Node:
 
     @classmethod
     async def open(
-        cls, config: Config, *, dependencies: Dependencies | None = None, clock: Clock | None = None
+        cls,
+        config: Config,
+        *,
+        dependencies: Dependencies | None = None,
+        clock: Clock | None = None,
+        consensus: Callable[[Resources], Awaitable[Consensus]] = open_raft,
     ) -> Node:
-        """Lock and recover the data directory, and create the configured stores.
+        """Lock and recover the data directory, and create the configured stores. `consensus` opens the log.
 
         Raises DataDirLocked, JournalCorrupt, DatabaseCorrupt or StorageError, with a message that says what to do.
         """
@@ -100,14 +106,14 @@ class Node:
         node = cls(config, dependencies or Dependencies(clock=clock))
         try:
             await run_job(node._threads.writer, node._take_locks)
-            await node._open()
+            await node._open(consensus)
         except BaseException:
             node._closed = True
             await node._threads.stop(node._abandon)
             raise
         return node
 
-    async def _open(self) -> None:
+    async def _open(self, open_consensus: Callable[[Resources], Awaitable[Consensus]]) -> None:
         config = self.config
         self._reserve = Reserve(self.dependencies.files, config.data_dir, config.storage.reserve_bytes)
         self._free_space = FreeSpace(
@@ -125,16 +131,35 @@ class Node:
         self._opened, self.notes = opened, opened.notes
         self._journal, self._engine = opened.journal, opened.engine
         await self._clock_watch.load()
-        self.driver = await self._make_driver(opened)
-        self._make_pipeline(opened.last_event_us)
+        self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - spreads elections
+        release_reserve, journal_worker = self._free_space.release_reserve, self._threads.journal
+        self._cache = JournalCache(
+            self._journal, journal_worker, release_reserve=release_reserve, failed=self.fail
+        )
+        self._engine.write_ahead = self._cache.write
+        own = Own(self._journal.identity.node_id, self._journal.identity.incarnation)
+        self.consensus = await open_consensus(
+            Resources(
+                config,
+                self.dependencies,
+                own,
+                opened,
+                self._cache,
+                journal_worker,
+                self.random,
+                release_reserve,
+                self.fail,
+            )
+        )
+        self._make_pipeline(opened)
         self._make_stores()
         for name, store in self._engine.stores.items():
             self.sequencer.decider.stores[name] = StoreMemory(
                 store.state, subscriptions=store.subscriptions()
             )
             self._stores.serve(name, self._engine.created[name])
-        self.driver.start()
-        if self.driver.core.is_alone:
+        self.consensus.start()
+        if self.consensus.is_alone:
             await asyncio.wait({self.leadership.made, self.failed}, return_when=asyncio.FIRST_COMPLETED)
             for future in (self.failed, self.leadership.made):
                 if future.done():
@@ -142,28 +167,19 @@ class Node:
         self._retention.prepare()
         self._free_space.keep()
 
-    async def _make_driver(self, opened: Opened) -> RaftDriver:
-        """Create the Raft driver from the journal."""
-        own = Own(self._journal.identity.node_id, self._journal.identity.incarnation)
-        core, self.random = await start_raft(
-            own, opened, self.config, self.dependencies, self._threads.journal
-        )
-        return RaftDriver(
-            core,
-            self._journal,
-            self._threads.journal,
-            self.dependencies.clock,
-            own=own,
-            give_reserve=self._free_space.release_reserve,
-            failed=self.fail,
-        )
+    @property
+    def driver(self) -> RaftDriver:
+        """The Raft adapter, for the code that connects Raft's members. Raises TypeError if the node has another one."""
+        if not isinstance(self.consensus, RaftDriver):
+            raise TypeError("this node does not run Raft: use `consensus`")
+        return self.consensus
 
     def _take_locks(self) -> None:
         """Lock the data directory, and the directories outside it that are configured for single stores."""
         for directory in (self.config.data_dir, *(other.parent for other in self._places.other_directories)):
             self._locks.append(Lock(directory, self.dependencies.files))
 
-    def _make_pipeline(self, last_event_us: int) -> None:
+    def _make_pipeline(self, opened: Opened) -> None:
         storage = self.config.storage
         self._ids = EventIds(self.dependencies.entropy, now_ms=self.dependencies.clock.epoch_ms)
         self._writer = Writer(
@@ -180,7 +196,7 @@ class Node:
         self._retention = JournalRetention(
             self._journal,
             self._writer,
-            self.driver,
+            self.consensus,
             journal_worker=self._threads.journal,
             helper=self.helper,
             failed=self.fail,
@@ -197,9 +213,9 @@ class Node:
             make_worker=partial(self.dependencies.workers, "copying", 1),
             failed=self.fail,
         )
-        self.clock = SharedClock(self.dependencies.clock, self.driver.own.node_id)
+        self.clock = SharedClock(self.dependencies.clock, self.consensus.own.node_id)
         self.sequencer = Sequencer(
-            consensus=self.driver,
+            consensus=self.consensus,
             applier=self._writer,
             fetcher=ReadSetFetcher(
                 self._readers,
@@ -211,34 +227,41 @@ class Node:
             clock=self.clock,
             event_time=self.clock.event_time,
             forwarding=Forwarding(
-                self.driver.own.node_id,
+                self.consensus.own.node_id,
                 int.from_bytes(self.dependencies.entropy(6)) << 14,
-                self.driver.send_bulk,
+                self.consensus.send_bulk,
             ),
             failed=self.fail,
         )
         engine, applied = self._engine, self._engine.applied_index
         level = level_at(self._journal.configurations, applied)
-        self.sequencer.decider.begin_after(applied, engine.applied_term, level, last_event_us)
-        self.journal_only = JournalOnly(self.driver, self._journal, self._retention, storage, self.sequencer)
+        self.sequencer.decider.begin_after(applied, engine.applied_term, level, opened.last_event_us)
+        self.journal_only = JournalOnly(
+            self.consensus,
+            self._journal,
+            self._retention,
+            storage,
+            self.sequencer,
+            rebuilding=opened.rebuilding,
+        )
 
     def _make_stores(self) -> None:
         wanted, cluster_id = [store.name for store in self.config.stores], self._journal.identity.cluster_id
-        self.changes = MembershipChanges(self.driver)
+        self.changes = MembershipChanges(self.consensus)
         self.feature_level = FeatureLevel(
             self.changes,
-            lambda: self.driver.core.configuration,
+            lambda: self.consensus.configuration,
             self._writer.raise_file_level,
             self.dependencies.entropy,
         )
-        self.leadership = RaftLeadership(
-            self.driver,
+        self.leadership = NodeLeadership(
+            self.consensus,
             self.sequencer,
             wanted,
             self.dependencies.clock.monotonic_ms,
             begin_group=self._begin_group,
         )
-        self.driver.changed = self.sequencer.term_began = self.leadership.changed
+        self.consensus.changed = self.sequencer.term_began = self.leadership.changed
         self._stores = Stores(
             self.config,
             engine=self._engine,
@@ -253,15 +276,15 @@ class Node:
             vfs=self.dependencies.vfs,
             archives=self.archives,
             failed=self.fail,
-            history=lambda made: history_id(self.driver.core.configuration, cluster_id, made),
+            history=lambda made: history_id(self.consensus.configuration, cluster_id, made),
         )
         self.leadership.begin(self._stores)
         self.leadership.on_change.append(self._transfer_if_full)
 
     async def _begin_group(self) -> None:
-        """Initialise the Raft group if it has never had a store.
+        """Initialise the cluster if it has never had a store.
 
-        An existing group keeps its feature level, so that its nodes can still be downgraded.
+        An existing cluster keeps its feature level, so that its nodes can still be downgraded.
         """
         if self._engine.is_new:
             await self.feature_level.begin()
@@ -271,7 +294,7 @@ class Node:
     @property
     def stores(self) -> Mapping[str, LocalStore]:
         """The stores by name. Empty on a node without databases."""
-        return {} if self.driver.core.stateless else self._stores.by_name
+        return {} if self.journal_only.stateless else self._stores.by_name
 
     def store(self, name: str) -> LocalStore:
         """The store with this name. Raises NotFound, or Unavailable on a node without databases."""
@@ -309,7 +332,7 @@ class Node:
 
     def _transfer_if_full(self) -> None:
         if self.sequencer.disk_full is not None:
-            self.driver.transfer_if_full()
+            self.consensus.transfer_if_full()
 
     def fail(self, error: BaseException) -> None:
         """Stop serving because of an error that the node cannot recover from, and report it in `failed`."""
@@ -376,16 +399,16 @@ class Node:
     def info(self) -> dict[str, Any]:
         """The node's identity and current state."""
         quality = self.dependencies.clock.wall().quality
-        config, identity, driver = self.config, self._journal.identity, self.driver
+        config, identity, consensus = self.config, self._journal.identity, self.consensus
         return {
             "node_id": identity.node_id,
             "cluster_id": identity.cluster_id,
             "incarnation": identity.incarnation.hex(),
             "mode": config.mode,
-            "role": driver.role,
-            "term": driver.term,
-            "commit_index": driver.commit_index,
-            "feature_level": driver.core.configuration.feature_level,
+            "role": consensus.role,
+            "term": consensus.term,
+            "commit_index": consensus.commit_index,
+            "feature_level": consensus.configuration.feature_level,
             "data_dir": str(config.data_dir),
             "clock": {"quality": quality, "disagreement": self.clock.event_time.disagreement},
             "applied_index": self.journal_only.applied_index,
@@ -470,7 +493,8 @@ class Node:
         if not self.failed.done():
             await self._wait_for_outcomes()
         broken = self.failed.done()
-        self.driver.stop()
+        self.consensus.stop()
+        self._cache.close()
         self._stores.close()
         self.archives.close()
         self._writer.stop()
@@ -487,7 +511,7 @@ class Node:
 
     async def _wait_for_outcomes(self) -> None:
         """Wait for the outcome of all accepted commands. In a cluster the wait is bounded, since peers may be down."""
-        if self.driver.core.is_alone:
+        if self.consensus.is_alone:
             await self.sequencer.close()
             return
         giving_up = self._loop.call_later(OUTCOME_S, self.sequencer.expire, math.inf)
@@ -547,24 +571,6 @@ class Threads:
             await run_job(self.writer, worker.close)
         await run_job(self.writer, last)
         await run_job(self.writer, self.writer.close)
-
-
-async def start_raft(
-    own: Own, opened: Opened, config: Config, dependencies: Dependencies, journal_worker: Worker
-) -> tuple[RaftNode, Random]:
-    """Create the Raft core and its random source. A standalone node with an empty journal becomes the only member."""
-    journal = opened.journal
-    if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
-        alone = [Member(own.node_id, own.incarnation)]
-        await run_job(journal_worker, partial(write_first_configuration, journal, alone))
-    start = await run_job(journal_worker, partial(read_start, journal, opened.applied))
-    random = Random(int.from_bytes(dependencies.entropy(8)))  # noqa: S311 - spreads elections
-    clock = dependencies.clock
-    core = RaftNode(own, start, journal.hard_state, random=random, now_ms=clock.monotonic_ms())
-    if config.mode == "single":
-        require_only_member(own.node_id, core.configuration, config.data_dir)
-    core.rebuilding = opened.rebuilding
-    return core, random
 
 
 async def verify_stores(

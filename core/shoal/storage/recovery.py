@@ -2,6 +2,7 @@
 
 data_dir/
 LOCK                      held by the running process
+CACHE                     present if the log is in JetStream, so that these files are only a cache
 reserve                   a preallocated file, deleted to free space when the disk is full
 journal/0000000000000001.seg ...  spare
 db/CURRENT                name of the generation in use
@@ -43,6 +44,7 @@ from shoal.storage.tables.database import open_connection
 from shoal.storage.transfer.install import HOLLOW, complete, empty, pending_install
 from shoal.system.ownership import prepare_file
 
+CACHE = "CACHE"
 SUSPECT = "SUSPECT"
 DIVERGED = "DIVERGED"
 """The name of a marker file. It means that the databases beside it differ from the leader's and must not be served."""
@@ -122,7 +124,7 @@ def recover(config: Config, dependencies: Dependencies, places: Places, reserve:
     If the disk is full, free space by deleting the preallocated `reserve` file, and try again.
     """
     storage = config.storage
-    attempt = partial(
+    attempt: Callable[[], Opened] = partial(
         open_storage,
         dependencies.files,
         config.data_dir,
@@ -140,6 +142,8 @@ def recover(config: Config, dependencies: Dependencies, places: Places, reserve:
         other_directories=places.other_directories,
     )
     try:
+        if _is_cache(config, dependencies.files):
+            attempt = partial(_open_cache, attempt, dependencies.files, places)
         try:
             return attempt()
         except Exception as error:
@@ -154,6 +158,60 @@ def recover(config: Config, dependencies: Dependencies, places: Places, reserve:
         raise DiskFull(
             f"{config.data_dir}: {free:,} bytes are free, too few to start; free some space, then start again"
         ) from error
+
+
+def _is_cache(config: Config, files: Files) -> bool:
+    """Return whether the data directory is a cache, and mark a new one. Raises ConfigError if it is of another kind."""
+    data_dir, marker = config.data_dir, config.data_dir / CACHE
+    if config.mode != "jetstream":
+        if marker.exists():
+            raise ConfigError(
+                "mode",
+                f"{data_dir} is the cache of a log in JetStream: start it with --mode jetstream, or choose another "
+                "--data-dir",
+            )
+        return False
+    owner = (config.cluster_id or "").encode() + b"\n"
+    if not marker.exists():
+        if (data_dir / "journal").exists() or (data_dir / "db").exists():
+            raise ConfigError(
+                "data_dir",
+                f"{data_dir} holds the data of a single node or a LAN cluster: choose an empty --data-dir. To move "
+                "the data to JetStream, make a backup and run `shoal restore FILE --nats URL`",
+            )
+        write_whole(files, marker, owner)
+    elif (found := files.read(marker)) != owner:
+        name = found.decode(errors="replace").strip()
+        raise ConfigError(
+            "cluster_id",
+            f"{data_dir} is the cache of cluster {name!r}: pass that --cluster-id, or choose another --data-dir",
+        )
+    return True
+
+
+def _open_cache(attempt: Callable[[], Opened], files: Files, places: Places) -> Opened:
+    """Open a cache with `attempt`. If it cannot be used, set it aside and begin with an empty one."""
+    try:
+        opened = attempt()
+    except DiskFull:
+        raise
+    except StorageError as error:
+        reason = str(error)
+    else:
+        if not opened.rebuilding:
+            return opened
+        opened.engine.close()
+        opened.journal.close()
+        reason = "its databases differed from the leader's"
+    # The journal goes last. If this is interrupted, the next start rebuilds the rest from it or sets it aside too.
+    for directory in (*places.other_directories, places.root, places.data_dir / "journal"):
+        _quarantine(files, directory)
+    opened = attempt()
+    opened.notes.append(
+        f"the cache could not be used ({reason}). No action is needed: it is filled again from JetStream. The old "
+        f"files are in {places.data_dir}/quarantine-*, which you can delete"
+    )
+    return opened
 
 
 def open_storage(
@@ -279,7 +337,8 @@ def open_databases(
     )
     try:
         if not bare:
-            _catch_up(journal, engine, directory, suspect=suspect)
+            cached = (places.data_dir / CACHE).exists()
+            _catch_up(journal, engine, directory, suspect=suspect, cached=cached)
             remove_orphans(files, engine, places.others(generation))
     except BaseException as error:
         engine.close()
@@ -290,8 +349,8 @@ def open_databases(
     return engine
 
 
-def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: bool) -> None:
-    """Check the databases, and replay the journal entries that they lack."""
+def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: bool, cached: bool) -> None:
+    """Check the databases, and replay the journal entries that they lack. A cache has only committed entries."""
     engine.quick_check(everything=suspect)
     (directory / SUSPECT).unlink(missing_ok=True)
     if engine.newest_applied > journal.last_index:
@@ -304,7 +363,7 @@ def _catch_up(journal: Journal, engine: Engine, directory: Path, *, suspect: boo
             f"{directory}: the journal begins at entry {journal.first_index}, but the database ends at "
             f"{engine.oldest_applied}; restore the data directory as a whole"
         )
-    through = _committed(journal, engine)
+    through = journal.last_index if cached else _committed(journal, engine)
     # Raise the files' feature level first, so that an older release cannot resume an interrupted replay.
     engine.raise_file_level(level_at(journal.configurations, through))
     records = journal.read(engine.oldest_applied)

@@ -218,13 +218,13 @@ async def fill(node: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]
 
 
 async def until_received(member: Member, count: int) -> None:
-    """Waits until the member has received `count` more messages."""
+    """Waits until the member has received `count` more `Append` messages."""
     driver, left = member.node._driver, [None] * count
     accepts = driver.accepts
 
-    def counted(message: Any) -> bool:
+    def counted(entries: Any) -> bool:
         left[:1] = []
-        return accepts(message)
+        return accepts(entries)
 
     driver.accepts = counted
     await until(lambda: not left)

@@ -10,7 +10,7 @@ import pytest
 
 from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFound, ShuttingDown, Timeout
 from shoal.model.machine.commands import Settle
-from shoal.node.leadership import RaftLeadership
+from shoal.node.leadership import NodeLeadership
 from shoal.node.node import Dependencies
 from shoal.store.subscriptions import dispatcher as dispatcher_module
 from shoal.testing.clock import FakeClock
@@ -398,7 +398,7 @@ async def test_a_pull_that_began_in_an_earlier_term_delivers_nothing(node, subsc
         terms[0] = 8
         return found
 
-    monkeypatch.setattr(RaftLeadership, "term", property(lambda _: terms[0]))
+    monkeypatch.setattr(NodeLeadership, "term", property(lambda _: terms[0]))
     monkeypatch.setattr(context, "read_applied", read_slowly)
     with pytest.raises(NoLeader):
         await subscriptions.pull("sub")

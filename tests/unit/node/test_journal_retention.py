@@ -30,14 +30,14 @@ class ManualWorker:
 class Harness:
     def __init__(self, journal):
         self.journal = journal
-        self.core = SimpleNamespace(is_witness=False, everywhere=0, log=SimpleNamespace(commit=0, durable=0))
+        self.consensus = SimpleNamespace(is_witness=False, replicated_index=0, durable_index=0)
         self.dropped = []
-        self.core.dropped = self.dropped.append
+        self.consensus.dropped = self.dropped.append
         self.journal_worker, self.helper = ManualWorker(), ManualWorker()
         self.retention = JournalRetention(
             journal,
             SimpleNamespace(make_durable=lambda done: None),
-            SimpleNamespace(core=self.core),
+            self.consensus,
             journal_worker=self.journal_worker,
             helper=self.helper,
             failed=pytest.fail,
@@ -62,7 +62,7 @@ def harness(tmp_path):
 
 def test_segments_that_every_member_holds_are_dropped(harness):
     harness.fill(4)
-    harness.core.everywhere = harness.journal.last_index
+    harness.consensus.replicated_index = harness.journal.last_index
     harness.committed(harness.journal.last_index)
     assert harness.journal.segment_count == 1
     assert harness.dropped == [harness.journal.first_index]
@@ -70,7 +70,7 @@ def test_segments_that_every_member_holds_are_dropped(harness):
 
 def test_segments_that_the_databases_still_need_are_kept(harness):
     harness.fill(4)
-    harness.core.everywhere = harness.journal.last_index
+    harness.consensus.replicated_index = harness.journal.last_index
     harness.committed(0)
     assert harness.journal.segment_count == 4
 
@@ -84,8 +84,8 @@ def test_a_limited_number_of_segments_is_kept_for_a_lagging_member(harness):
 
 def test_a_witness_keeps_all_segments_that_a_member_lacks(harness):
     harness.fill(SEGMENTS_KEPT + 3)
-    harness.core.is_witness = True
-    harness.core.log.commit = harness.core.log.durable = harness.journal.last_index
+    harness.consensus.is_witness = True
+    harness.consensus.durable_index = harness.journal.last_index
     harness.retention.shorten()
     harness.journal_worker.work()
     assert harness.journal.segment_count == SEGMENTS_KEPT + 3
@@ -96,8 +96,8 @@ def test_a_job_in_flight_is_not_submitted_again(harness):
     harness.fill(3)
     while not harness.journal.needs_spare():
         harness.journal.append_records([(Kind.NORMAL, harness.journal.last_index + 1, 1, b"x" * 1_000)])
-    harness.core.is_witness = True
-    harness.core.log.commit = harness.core.log.durable = harness.core.everywhere = harness.journal.last_index
+    harness.consensus.is_witness = True
+    harness.consensus.durable_index = harness.consensus.replicated_index = harness.journal.last_index
     for _ in range(100):
         harness.retention.shorten()
     assert (len(harness.journal_worker.jobs), len(harness.helper.jobs)) == (1, 1)

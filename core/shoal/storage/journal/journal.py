@@ -1,7 +1,7 @@
 """The journal: the Raft log in preallocated segments. An event is acknowledged only after it is synced here.
 
-Only one thread at a time may call the journal. `append_records` returns once the records are durable. A failed sync is
-never retried, because the kernel may have dropped the pages, so the node must stop.
+Only one thread at a time may append. `append_records` returns once the records are durable. A failed sync is never
+retried, because the kernel may have dropped the pages, so the node must stop.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ class Journal:
     def prepare_spare(self) -> None:
         """Preallocate the next segment, unless it exists or the disk has too little free space.
 
-        This is the only method that may run on another thread, concurrently with the others.
+        It may run on another thread, concurrently with the others.
         """
         with self._spare_lock:
             self._segment_files.prepare_spare(self._segment_bytes, self.floor_bytes)
@@ -228,7 +228,8 @@ class Journal:
     def drop_through(self, index: int) -> int:
         """Remove the segments that contain only entries at or before `index`. Returns how many were removed.
 
-        The caller must ensure that those entries are durable in the databases.
+        The caller must ensure that those entries are durable in the databases. Another thread may append meanwhile,
+        because the last segment is never removed.
         """
         dropped = 0
         while len(self._segments) > 1 and self._segments[0].last_index <= index:

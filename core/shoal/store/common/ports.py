@@ -16,6 +16,9 @@ from shoal.model.machine.stored_ids import StoredId
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import Row
 from shoal.model.time.timestamps import Span
+from shoal.raft.log import Configuration
+from shoal.raft.messages import Entry
+from shoal.raft.state import Own
 from shoal.store.common.causation_walk import Lookups
 from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
 
@@ -24,7 +27,7 @@ Ts = TypeVarTuple("Ts")
 
 
 class Proposed(msgspec.Struct, frozen=True):
-    """The index and term of a proposal that is committed and durable on this node."""
+    """The index and term of a proposal that is committed."""
 
     index: int
     term: int
@@ -39,7 +42,22 @@ class Superseded(Exception):
 
 
 class Consensus(Protocol):
-    """The replicated log, as the proposer sees it."""
+    """The replicated log. Raft and JetStream implement it, and tests/contract/test_consensus.py checks both.
+
+    Every node receives the same committed entries, in order and without gaps. Their terms never decrease, and each term
+    has at most one leader. All methods and callbacks run on the event loop. Set the callbacks before calling `start`.
+    """
+
+    own: Own
+    """The identity of this node."""
+    take: Callable[[Sequence[Entry]], None]
+    """Receives the committed entries. An entry that this node passed to `propose` goes to its `done` instead."""
+    accepts: Callable[[Sequence[Entry]], bool]
+    """Returns whether the node has room for these entries. If it has not, they are offered again later."""
+    changed: Callable[[], None]
+    """Called when the role, the leader, `serves` or the configuration may have changed."""
+    behind: Callable[[str], None]
+    """Called when the log no longer has the next entry. The argument names the source of a copy of the databases."""
 
     @property
     def role(self) -> str:
@@ -50,6 +68,10 @@ class Consensus(Protocol):
         """Whether this node is the leader and has handed all entries of earlier terms to the state machine."""
 
     @property
+    def has_lease(self) -> bool:
+        """Whether this node, as the leader, may serve reads of the consistency `leader` without `read_index`."""
+
+    @property
     def leader(self) -> str | None:
         """The id of the leader, if one is known."""
 
@@ -57,17 +79,65 @@ class Consensus(Protocol):
     def term(self) -> int:
         """The current term."""
 
+    @property
+    def configuration(self) -> Configuration:
+        """The feature level and the history in force, and the members if the nodes themselves replicate the log."""
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether this node commits entries by itself, so that no other node can become the leader."""
+
+    @property
+    def is_witness(self) -> bool:
+        """Whether this node only stores the log, and applies no entries."""
+
+    @property
+    def commit_index(self) -> int:
+        """The index of the last entry that this node has and knows to be committed."""
+
+    @property
+    def durable_index(self) -> int:
+        """The index of the last committed entry that this node would not lose in a power cut."""
+
+    @property
+    def replicated_index(self) -> int:
+        """The index up to which no other node needs entries from this node's journal."""
+
+    def start(self) -> None:
+        """Begin to deliver entries and to take part in elections."""
+
+    def stop(self) -> None:
+        """Stop all work. Pending and later reads raise NoLeader, and pending proposals get no result."""
+
     async def read_index(self, *, confirmed: bool) -> int:
-        """Return the index that a read must wait for, checked with a quorum if `confirmed`. Raises NoLeader."""
+        """Return the index that a read must wait for. Raises NoLeader.
+
+        With `confirmed`, the index includes every entry that was committed before the call, on any node.
+        """
 
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
     ) -> None:
-        """Propose one entry. `done` is called on the event loop once the entry is committed and locally durable.
+        """Propose one entry. `done` is called later, after all earlier entries were delivered.
 
         If `done` receives DiskFull, nothing was written. If it receives Superseded, the entry will never be applied.
         After any other error, the outcome is unknown.
         """
+
+    async def change(self, configuration: Configuration) -> int:
+        """Commit a configuration as an entry, and return its index. Raises NoLeader, Superseded, ChangeRefused."""
+
+    def send_bulk(self, node_id: str, value: Any) -> bool:
+        """Send a message to another node, outside of the log. Returns False if it was dropped."""
+
+    async def hand_over(self, timeout_s: float) -> None:
+        """Transfer leadership before a shutdown, if this node is the leader and another node can take over."""
+
+    def transfer_if_full(self) -> bool:
+        """Try to transfer leadership because the disk is full, and return whether a transfer started."""
+
+    def dropped(self, first_index: int) -> None:
+        """Note that this node's journal now begins at `first_index`."""
 
 
 class StoreChanges(msgspec.Struct):

@@ -45,6 +45,7 @@ from shoal.types import Query
 
 HELD_COMMANDS = 512
 HELD_BYTES = 256 * 1024
+EMPTY_ENTRY_BYTES = 128
 
 _CATALOGUE = (CreateStore, DropStore, ChangeTokens)
 
@@ -73,6 +74,11 @@ class Decidable(msgspec.Struct, gc=False, eq=False):
     configuration: bytes | None = None
 
 
+def size_of(entry: Entry) -> int:
+    """Return what an entry counts towards limits. Empty entries count too, since every read may append one."""
+    return len(entry.data) or EMPTY_ENTRY_BYTES
+
+
 def committed_entry(
     entry: Entry, take_applied: Callable[[Sequence[Origin]], Mapping[int, Pending]]
 ) -> tuple[Decidable, Sequence[Pending]]:
@@ -85,7 +91,7 @@ def committed_entry(
     places = range(len(proposal.commands))
     futures = [waiting[place].future if place in waiting else None for place in places]
     configuration = entry.data if entry.kind == Kind.CONFIGURATION else None
-    decidable = Decidable(proposal, len(entry.data), futures, [None] * len(places), configuration)
+    decidable = Decidable(proposal, size_of(entry), futures, [None] * len(places), configuration)
     return decidable, list(waiting.values())
 
 

@@ -35,7 +35,7 @@ from shoal.raft.messages import Entry
 from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
 from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
 from shoal.store.pipeline.conditions import Conditions, look_up
-from shoal.store.pipeline.decider import Decidable, Decider, committed_entry
+from shoal.store.pipeline.decider import Decidable, Decider, committed_entry, size_of
 from shoal.store.pipeline.forwarding import Forwarding, FromFollowers, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
 from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, storable
@@ -69,12 +69,12 @@ class Committed:
     def add(self, entries: Sequence[Entry]) -> None:
         """Add entries at the end of the queue."""
         self._entries.extend(entries)
-        self._bytes += sum(len(entry.data) for entry in entries)
+        self._bytes += sum(map(size_of, entries))
 
     def take(self) -> Entry:
         """Remove and return the first entry."""
         entry = self._entries.popleft()
-        self._bytes -= len(entry.data)
+        self._bytes -= size_of(entry)
         return entry
 
 
@@ -215,6 +215,8 @@ class Sequencer:
             self.decider.flush()
             return
         if self.committed_entries:
+            if self.decider.holds_many:  # the queue may never be empty while this node catches up
+                self.decider.flush()
             self._begin(self.committed_entries.take())
             return
         batch = self._queue.take()

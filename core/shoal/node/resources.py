@@ -1,0 +1,56 @@
+"""What a node gives to the adapter of its log, and how the default adapter, Raft, is created from that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+
+import msgspec
+
+from shoal.config import Config
+from shoal.consensus.driver import RaftDriver
+from shoal.consensus.log_io import read_start, require_only_member, write_first_configuration
+from shoal.raft.log import Member
+from shoal.raft.node import RaftNode
+from shoal.raft.state import Own
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.journal.cache import JournalCache
+from shoal.storage.recovery import Opened
+
+
+class Resources(msgspec.Struct, frozen=True):
+    """The parts of a node from which an implementation of `Consensus` is created.
+
+    An adapter either writes the journal itself, on `journal_worker`, or passes every committed entry to `cache`.
+    """
+
+    config: Config
+    dependencies: Dependencies
+    own: Own
+    opened: Opened
+    cache: JournalCache
+    journal_worker: Worker
+    random: Random
+    release_reserve: Callable[[], None]
+    """Frees the disk space that was set aside for emergencies."""
+    failed: Callable[[BaseException], None]
+    """Stops the node. It may be called once the adapter has started."""
+
+
+async def open_raft(resources: Resources) -> RaftDriver:
+    """Create the Raft adapter from the journal. A standalone node with an empty journal becomes the only member."""
+    config, own, opened, worker = resources.config, resources.own, resources.opened, resources.journal_worker
+    journal, clock = opened.journal, resources.dependencies.clock
+    if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
+        alone = [Member(own.node_id, own.incarnation)]
+        await run_job(worker, partial(write_first_configuration, journal, alone))
+    start = await run_job(worker, partial(read_start, journal, opened.applied))
+    core = RaftNode(own, start, journal.hard_state, random=resources.random, now_ms=clock.monotonic_ms())
+    if config.mode == "single":
+        require_only_member(own.node_id, core.configuration, config.data_dir)
+    core.rebuilding = opened.rebuilding
+    return RaftDriver(
+        core, journal, worker, clock, own=own, give_reserve=resources.release_reserve, failed=resources.failed
+    )
