@@ -147,7 +147,7 @@ lint: $(DEV)  ## Ruff's rules, its formatting, who may import whom, and what is 
 	$(BIN)/lint-imports
 	$(BIN)/hadolint host_tools/deploy/Containerfile
 	$(BIN)/yamllint --strict --config-data '{extends: default, rules: {line-length: {max: 120}}}' host_tools/deploy
-	$(BIN)/kubernetes-validate --strict --quiet host_tools/deploy/kubernetes.yaml
+	$(BIN)/kubernetes-validate --strict --quiet host_tools/deploy/kubernetes*.yaml
 
 .PHONY: types
 types: $(DEV)  ## mypy, strict.

@@ -336,6 +336,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "whether to accept a NATS server that is not on loopback and asks for no credentials",
         metavar="true|false",
     ),
+    Key(
+        "nats.copy_after_bytes",
+        whole(1, 2**40),
+        "growth of the log after which the leader copies the databases and purges old entries",
+    ),
 )
 
 _STORE_KEYS: Final[Mapping[str, Converter]] = {

@@ -99,6 +99,7 @@ class NatsConfig(msgspec.Struct, frozen=True):
     system_credentials_file: Path | None = None
     sync_interval: Literal["always"] | None = None
     allow_anonymous: bool = False
+    copy_after_bytes: int = 64 * _MIB
 
     @property
     def addresses(self) -> tuple[str, ...]:

@@ -1,0 +1,95 @@
+"""The client of nats-py, changed so that it checks each server first and never stops reconnecting."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+from nats import errors
+from nats.aio.client import Client, Srv
+
+from shoal.base.address import join_address
+from shoal.config import NatsConfig
+from shoal.errors import ConfigError
+from shoal.jetstream.credentials import UserKey, tls_context
+from shoal.jetstream.requirements import check_greeting
+
+
+class Refused(errors.Error):
+    """Carries a ConfigError through nats-py, which continues with the next server only after its own errors."""
+
+    def __init__(self, reason: ConfigError) -> None:
+        self.reason = reason
+
+
+class CheckingClient(Client):
+    """nats-py has no public hooks for these changes, so this class overrides private methods."""
+
+    def __init__(self, settings: NatsConfig) -> None:
+        super().__init__()
+        self._settings = settings
+        self._needs_tls = bool(settings.ca_file or settings.cert_file) or any(
+            url.startswith("tls:") for url in settings.servers
+        )
+        self.server = "NATS"
+        """Names the server of the latest attempt to connect."""
+        self.greeting: dict[str, Any] = {}
+
+    async def close(self) -> None:
+        """Send what is pending and close, but do not wait long for a server that has stopped reading."""
+        deadline = asyncio.get_running_loop().call_later(1, self._abort)
+        try:
+            with contextlib.suppress(OSError):  # The connection is gone either way.
+                await super().close()
+        finally:
+            deadline.cancel()
+            self._abort()
+
+    def _abort(self) -> None:
+        writer = getattr(self._transport, "_io_writer", None)
+        if writer is not None:
+            with contextlib.suppress(AttributeError):  # Python 3.11 cannot abort a closed TLS transport.
+                writer.transport.abort()
+
+    async def _connect_to_server(self, s: Srv) -> None:
+        self._abort()  # nats-py leaves the socket of a failed handshake open.
+        self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
+        await super()._connect_to_server(s)
+
+    async def _attempt_reconnect(self) -> None:
+        self._abort()  # nats-py would wait until a frozen server has read all that was sent to it.
+        await super()._attempt_reconnect()
+
+    async def _process_err(self, err_msg: str) -> None:
+        """Report the server's error and reconnect. nats-py would close for good, as when credentials expire."""
+        error = errors.Error(err_msg.strip("'"))
+        await self._error_cb(error)
+        if "permissions violation" not in err_msg:
+            await self._process_op_err(error)
+
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:  # noqa: FBT001, FBT002
+        if initial_connection:
+            try:
+                await self._prepare_login(info)
+            except ConfigError as error:
+                raise Refused(error) from error
+        await super()._process_info(info, initial_connection)
+
+    async def _prepare_login(self, greeting: dict[str, Any]) -> None:
+        """Check the server before it gets credentials. Read the files each time, since they may have been renewed."""
+        settings, server = self._settings, self._current_server
+        check_greeting(settings, self.server, (server and server.uri.hostname) or "", greeting)
+        self.greeting = greeting
+        if self._needs_tls and not greeting.get("tls_required"):
+            # nats-py ignores tls:// and continues in plain text unless the server requires TLS.
+            if not greeting.get("tls_available"):
+                raise ConfigError("nats.servers", f"{self.server} offers no TLS. Give it a certificate")
+            greeting["tls_required"] = True
+        if greeting.get("tls_required"):
+            self.options["tls"] = await asyncio.to_thread(tls_context, settings)
+        if settings.credentials_file is not None:
+            key = await asyncio.to_thread(UserKey, settings.credentials_file)
+            jwt = key.jwt
+            self._signature_cb, self._public_nkey = key.sign, key.public_key
+            self._user_jwt_cb = None if jwt is None else lambda: jwt

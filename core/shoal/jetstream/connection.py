@@ -1,0 +1,199 @@
+"""A node's connection to NATS: it logs in, reports trouble, and calls the JetStream API."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import ssl
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+from urllib.parse import unquote, urlsplit
+
+import msgspec
+from nats import errors
+
+from shoal.base.text import escape_lines
+from shoal.config import DEFAULT_JETSTREAM_CLUSTER, Config
+from shoal.errors import ConfigError, Unavailable
+from shoal.jetstream.client import CheckingClient, Refused
+from shoal.jetstream.credentials import UserKey
+from shoal.jetstream.names import Names
+
+_log = logging.getLogger("shoal.jetstream")
+
+PATIENCE_S: Final = 10.0
+"""How long to try connecting or calling the API. JetStream takes up to nine seconds to replace a leader."""
+_RETRY_S: Final = 0.2
+_REMEMBER_S: Final = 120.0
+_TRANSIENT: Final = frozenset({10008, 10118, 10167})  # no leader, stream offline, too many requests
+
+
+class ApiError(Unavailable):
+    """JetStream refused a request. `err_code` is JetStream's number for the reason."""
+
+    def __init__(self, subject: str, error: Mapping[str, Any]) -> None:
+        self.err_code: int = error.get("err_code", 0)
+        self.transient = self.err_code in _TRANSIENT
+        super().__init__(
+            escape_lines(f"NATS refused {subject}: {error.get('description')} ({self.err_code})")
+        )
+
+
+async def connect(config: Config, name: str, patience_s: float = PATIENCE_S) -> Connection:
+    """Connect to one of the configured servers. `name` identifies the client in the monitoring of NATS.
+
+    Raises ConfigError if the operator must act, and Unavailable if no server responds in time.
+    """
+    connection = Connection(config)
+    try:
+        await connection.open(name, patience_s)
+    except BaseException:
+        await connection.close()
+        raise
+    return connection
+
+
+class Connection:
+    """Reconnects until it is closed. While it is disconnected, `client.publish` raises and buffers nothing."""
+
+    def __init__(self, config: Config) -> None:
+        self.config: Final = config
+        self.settings: Final = config.nats
+        self.names: Final = Names(config.cluster_id or DEFAULT_JETSTREAM_CLUSTER, config.nats.domain)
+        self.client: Final = CheckingClient(config.nats)
+        self.on_reconnected: Final[list[Callable[[], None]]] = []
+        self._started = self._opened = False
+        self._failure = "no response"
+        self._denial, self._denied_s = "", 0.0
+        self._logged: set[str] = set()
+
+    async def open(self, name: str, patience_s: float) -> None:
+        """Make the first connection, as `connect` describes."""
+        settings = self.settings
+        if settings.credentials_file is not None:
+            await asyncio.to_thread(UserKey, settings.credentials_file)
+        self._started = True
+        try:
+            async with asyncio.timeout(patience_s):
+                await self.client.connect(
+                    random.sample(settings.addresses, len(settings.addresses)),
+                    dont_randomize=True,  # The server that has just failed is then tried last.
+                    name=f"shoal {self.names.cluster_id} {name}",
+                    inbox_prefix=self.names.inbox,
+                    max_reconnect_attempts=-1,
+                    reconnect_time_wait=_RETRY_S,  # type: ignore[arg-type]
+                    ping_interval=1,
+                    pending_size=0,
+                    error_cb=self._on_error,
+                    reconnected_cb=self._on_reconnected,
+                    **_login(settings.servers),
+                )
+        except TimeoutError:
+            raise Unavailable(self._disconnected()) from None
+        self._opened, self._failure = True, "no response"
+
+    async def close(self) -> None:
+        """Close the connection for good."""
+        if self._started:
+            await self.client.close()
+
+    @property
+    def problem(self) -> str | None:
+        """Says why the node is disconnected, or which permission it has recently lacked."""
+        if not self.client.is_connected:
+            return self._disconnected()
+        # A denied subscription stays without effect until the next connection.
+        if "subscription" in self._denial or time.monotonic() < self._denied_s + _REMEMBER_S:
+            return self._denial or None
+        return None
+
+    async def api(
+        self, operation: str, request: Mapping[str, Any] | None = None, patience_s: float = PATIENCE_S
+    ) -> dict[str, Any]:
+        """Call the JetStream API, such as `STREAM.INFO.name`. The request may be sent more than once.
+
+        Raises ApiError if JetStream refuses, ConfigError for a missing permission, and otherwise Unavailable.
+        """
+        subject = f"{self.names.api}.{operation}"
+        body = b"" if request is None else msgspec.json.encode(request)
+        began_s, timeout_s = time.monotonic(), 0.5
+        while True:
+            try:
+                message = await self.client.request(subject, body, timeout=timeout_s)
+            except errors.Error as error:
+                if isinstance(error, TimeoutError):  # Without a leader, JetStream drops requests.
+                    timeout_s = min(timeout_s * 2, 4.0)
+                denied = f'"{subject}"'.lower() in self._denial and self._denied_s >= began_s
+                if denied or self.names.inbox.lower() in self._denial:
+                    raise ConfigError("nats.credentials_file", self._denial) from None
+                advice = "Check that JetStream is enabled, that most of its servers run, and nats.domain"
+                failure = Unavailable(self.problem or f"JetStream does not respond to {subject}. {advice}")
+            else:
+                response: dict[str, Any] = msgspec.json.decode(message.data)
+                if "error" not in response:
+                    return response
+                failure = ApiError(subject, response["error"])
+                if not failure.transient:
+                    raise failure
+            if time.monotonic() >= began_s + patience_s:
+                raise failure
+            await asyncio.sleep(_RETRY_S)
+
+    def _disconnected(self) -> str:
+        servers = ", ".join(self.settings.addresses)
+        return f"there is no connection to NATS ({self._failure}). Check the servers {servers}"
+
+    async def _on_error(self, error: Exception) -> None:
+        if self.client.is_closed:
+            return
+        text = escape_lines(str(error).removeprefix("nats: ")) or "no response"
+        if "permissions violation" in text:
+            text = f"NATS reports a {text}. Give the node's user the permissions in docs/scale.md"
+            self._denial, self._denied_s = text, time.monotonic()
+        elif refusal := _refusal(self.client.server, error, text):
+            if not self._opened:
+                raise refusal from None
+            text = self._failure = str(refusal)
+        else:
+            text = self._failure = f"{self.client.server}: {text}"
+        if self._opened and text not in self._logged and len(self._logged) < 100:
+            self._logged.add(text)
+            _log.warning("%s", text)
+
+    async def _on_reconnected(self) -> None:
+        self._failure = "no response"
+        self._logged.clear()
+        if time.monotonic() > self._denied_s + 1:  # Otherwise the denial belongs to the new connection.
+            self._denial = ""
+        _log.info("reconnected to %s", self.client.server)
+        for callback in self.on_reconnected:
+            callback()
+
+
+def _login(servers: tuple[str, ...]) -> dict[str, Any]:
+    """Take the password or token out of the URLs, so that it also serves for servers that NATS announces."""
+    for url in map(urlsplit, servers):
+        if url.password is not None:
+            return {"user": unquote(url.username or ""), "password": unquote(url.password)}
+        if url.username is not None:
+            return {"token": unquote(url.username)}
+    return {}
+
+
+def _refusal(server: str, error: Exception, text: str) -> ConfigError | None:
+    """Explain an error that trying again will not cure."""
+    if isinstance(error, Refused):
+        return error.reason
+    if isinstance(error, ssl.SSLCertVerificationError):
+        advice = "Give its authority with --nats-ca, and use a host name that the certificate lists"
+        return ConfigError("nats.ca_file", f"{server} is not trusted: {error.verify_message}. {advice}")
+    if isinstance(error, ssl.SSLError) and "CERTIFICATE" in text:
+        return ConfigError("nats.cert_file", f"{server} needs a client certificate that it trusts: {text}")
+    if "authorization violation" in text.lower():
+        advice = (
+            "Check --nats-credentials, or the password or token in the URL, and that they have not expired"
+        )
+        return ConfigError("nats.credentials_file", f"{server} does not accept this node. {advice}")
+    return None

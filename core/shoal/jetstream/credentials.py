@@ -1,0 +1,55 @@
+"""Reads the files with which a node and a NATS server authenticate each other. These calls block."""
+
+from __future__ import annotations
+
+import base64
+import re
+import ssl
+from pathlib import Path
+
+import nkeys
+
+from shoal.config import NatsConfig
+from shoal.errors import ConfigError
+
+
+class UserKey:
+    """A NATS user's private key, and the user's JWT if the file has one."""
+
+    def __init__(self, path: Path, setting: str = "nats.credentials_file") -> None:
+        """Read the file that the configuration key `setting` names. Raises ConfigError."""
+        try:
+            with path.open("rb") as file:
+                content = file.read(1024 * 1024)
+        except OSError as error:
+            raise ConfigError(setting, f"{path} cannot be read: {error.strerror}") from error
+        # The parser of nats-py loops for ever on a file without a JWT, and fails on Windows line ends.
+        seed = re.search(rb"^\s*(SU[A-Z2-7]{56})\s*$", content, re.MULTILINE)
+        jwt = re.search(rb"eyJ[\w-]+\.[\w-]+\.[\w-]+", content)
+        if seed is None:
+            raise ConfigError(setting, f"{path} has no NKey seed of a user. Use a user's .creds file")
+        self._pair = nkeys.from_seed(seed[1])
+        self.public_key: str = self._pair.public_key.decode()
+        self.jwt = None if jwt is None else jwt[0]
+
+    def sign(self, nonce: str) -> bytes:
+        """Sign the challenge of a server."""
+        return base64.b64encode(self._pair.sign(nonce.encode()))
+
+
+def tls_context(settings: NatsConfig) -> ssl.SSLContext:
+    """Return a context that verifies the server's certificate and name. Raises ConfigError."""
+    try:
+        context = ssl.create_default_context(cafile=settings.ca_file)
+    except OSError as error:
+        raise ConfigError("nats.ca_file", f"{settings.ca_file} is no readable PEM file: {error}") from error
+    if settings.cert_file is not None:
+        try:
+            # Without a password, OpenSSL would ask for one on the terminal.
+            context.load_cert_chain(settings.cert_file, settings.key_file, password="")
+        except OSError as error:
+            files = f"{settings.cert_file} and {settings.key_file}"
+            raise ConfigError(
+                "nats.cert_file", f"{files} must be a certificate and its unencrypted key (PEM): {error}"
+            ) from error
+    return context

@@ -1,0 +1,125 @@
+"""What shoal requires of NATS servers and of its two streams. Each check raises ConfigError with the right value."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from shoal.base.address import is_loopback
+from shoal.config import NatsConfig
+from shoal.config.converters import one_line
+from shoal.errors import ConfigError
+from shoal.jetstream.names import Names
+
+Document = Mapping[str, Any]
+
+LOWEST_VERSION: Final = (2, 14, 3)
+"""Earlier servers have known faults that lose acknowledged messages."""
+
+_KEEPS_EVERYTHING: Final[Document] = {
+    "storage": "file",
+    "retention": "limits",
+    "discard": "new",
+    "max_age": 0,
+    "max_msgs": -1,
+    "max_msgs_per_subject": -1,
+    "max_msg_size": -1,
+    "allow_direct": True,
+    "deny_purge": False,
+    "sealed": False,
+    "no_ack": False,
+    "allow_msg_ttl": False,
+    "allow_msg_counter": False,
+    "allow_msg_schedules": False,
+    "subject_delete_marker_ttl": 0,
+    "first_seq": 0,
+    "persist_mode": None,
+    "subject_transform": None,
+    "mirror": None,
+    "sources": None,
+}
+
+
+def log_settings(names: Names) -> Document:
+    """The required settings of the log. A size limit is allowed, because a full stream refuses new messages."""
+    return {
+        "name": names.stream,
+        "subjects": [f"{names.log}.>"],
+        **_KEEPS_EVERYTHING,
+        "deny_delete": True,
+        "allow_rollup_hdrs": False,
+        "republish": {"src": f"{names.log}.>", "dest": f"{names.live}.>"},
+    }
+
+
+def bucket_settings(names: Names) -> Document:
+    """The required settings of the stream behind the object store that holds copies of the database."""
+    return {
+        "name": names.bucket_stream,
+        "subjects": [f"{names.objects}.C.>", f"{names.objects}.M.>"],
+        **_KEEPS_EVERYTHING,
+        "allow_rollup_hdrs": True,
+    }
+
+
+def check_stream(required: Document, replicas: int, actual: Document) -> None:
+    """Refuse a stream that has too few replicas or differs from the required settings. Name all differences."""
+    # NATS leaves out most settings that are off.
+    wrong = [
+        f"{key} is {one_line(json.dumps(actual.get(key, False)))} and must be {json.dumps(value)}"
+        for key, value in required.items()
+        if (actual.get(key) or None) != (value or None)
+    ]
+    if actual["num_replicas"] < replicas:
+        wrong.append(f"num_replicas is {actual['num_replicas']} and must be {replicas} (nats.replicas)")
+    if wrong:
+        raise ConfigError(
+            "nats.servers",
+            f"the stream {required['name']} is not safe to use: {'; '.join(wrong)}. "
+            "Correct it with `nats stream edit`, or choose another --cluster-id",
+        )
+
+
+def check_version(server: str, version: object) -> None:
+    """Refuse a version that is known to lose messages, including a preview of the first good one."""
+    parts = re.match(r"v?(\d{1,9})\.(\d{1,9})\.(\d{1,9})(-?)", str(version))
+    if parts is None or (*map(int, parts.groups()[:3]), not parts[4]) < (*LOWEST_VERSION, True):
+        raise ConfigError(
+            "nats.servers",
+            f"{server} runs NATS {one_line(str(version))}, which can lose acknowledged messages. "
+            f"Upgrade it to {'.'.join(map(str, LOWEST_VERSION))} or later",
+        )
+
+
+def check_greeting(settings: NatsConfig, server: str, host: str, greeting: Document) -> None:
+    """Refuse a server that is too old or open to others. `greeting` is its INFO message, and `host` was dialled."""
+    check_version(server, greeting.get("version"))
+    local = is_loopback(host) and is_loopback(str(greeting.get("host")))
+    # A server that has only a system account says `auth_required`, and still admits clients without credentials.
+    has_key = settings.credentials_file or settings.cert_file or settings.servers != settings.addresses
+    protected = greeting.get("tls_verify") or (greeting.get("auth_required") and has_key)
+    if local or protected or settings.allow_anonymous:
+        return
+    if greeting.get("auth_required"):
+        raise ConfigError(
+            "nats.credentials_file",
+            f"{server} is not on loopback, and this node has no credentials for it. Give --nats-credentials",
+        )
+    raise ConfigError(
+        "nats.allow_anonymous",
+        f"{server} asks for no credentials and does not listen on loopback alone, so whoever reaches it has "
+        "admin access to shoal. Make it ask for credentials, start it with --addr 127.0.0.1, "
+        "or accept the risk with SHOAL_NATS_ALLOW_ANONYMOUS=true",
+    )
+
+
+def check_sync(server: str, status: Document) -> None:
+    """Refuse a server that acknowledges messages before they are on disk. `status` is its `varz` document."""
+    if not status["jetstream"]["config"].get("sync_always"):
+        raise ConfigError(
+            "nats.servers",
+            f"{server} acknowledges messages before they are on disk, so a power failure can lose events. "
+            "Set `sync_interval: always` in the jetstream block of its configuration, and restart it",
+        )

@@ -1,0 +1,106 @@
+"""Creates the log and the bucket for copies in JetStream, and checks their settings."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+
+from shoal.errors import ConfigError, NotFound
+from shoal.jetstream.connection import PATIENCE_S, ApiError, Connection
+from shoal.jetstream.requirements import Document, bucket_settings, check_stream, check_version, log_settings
+
+_NOT_FOUND: Final = 10059
+_NAME_IN_USE: Final = 10058
+_NO_PEERS: Final = 10005
+_NOT_ENABLED: Final = frozenset({10039, 10076})  # for the account, on the server
+_CREATE_ATTEMPTS: Final = 20
+
+
+class StreamState(msgspec.Struct, frozen=True):
+    """What JetStream says about the log. The sequences may be stale. `created` changes if the log is recreated."""
+
+    created: str
+    first_seq: int
+    last_seq: int
+    replicas: int
+
+
+async def ensure_streams(connection: Connection, *, create: bool = True) -> StreamState:
+    """Check the log and the bucket, and create those that are missing. Raises ConfigError for a wrong setting.
+
+    If `create` is false, a missing log raises NotFound.
+    """
+    log = await _ensure(connection, log_settings(connection.names), create=create)
+    await _ensure(connection, bucket_settings(connection.names), create=True)
+    return _state(log)
+
+
+async def check_streams(connection: Connection) -> None:
+    """Check the log and the bucket, and change nothing. Raises NotFound, or ConfigError for a wrong setting."""
+    for required in (log_settings(connection.names), bucket_settings(connection.names)):
+        await _ensure(connection, required, create=False)
+
+
+async def stream_state(connection: Connection, patience_s: float = PATIENCE_S) -> StreamState:
+    """Ask for the state of the log. Raises NotFound if the log does not exist."""
+    return _state(await _info(connection, connection.names.stream, patience_s))
+
+
+def _state(info: Document) -> StreamState:
+    state = info["state"]
+    return StreamState(info["created"], state["first_seq"], state["last_seq"], info["config"]["num_replicas"])
+
+
+def _replicas(connection: Connection) -> int:
+    settings = connection.settings
+    return settings.replicas or (3 if settings.domain or connection.client.greeting.get("cluster") else 1)
+
+
+async def _ensure(connection: Connection, required: Document, *, create: bool) -> Document:
+    name = required["name"]
+    try:
+        info = await _info(connection, name)
+    except NotFound:
+        if not create:
+            raise
+        info = await _create(connection, required)
+    config = info["config"]
+    # Behind a leaf node or a gateway, this is the only sign of the version that stores the stream.
+    check_version(
+        f"the leader of the stream {name}", config.get("metadata", {}).get("_nats.ver", "before 2.11")
+    )
+    check_stream(required, _replicas(connection), config)
+    return info
+
+
+async def _info(connection: Connection, name: str, patience_s: float = PATIENCE_S) -> Document:
+    try:
+        return await connection.api(f"STREAM.INFO.{name}", patience_s=patience_s)
+    except ApiError as error:
+        if error.err_code == _NOT_FOUND:
+            raise NotFound(f"the stream {name} does not exist in NATS") from error
+        if error.err_code in _NOT_ENABLED:
+            raise ConfigError("nats.servers", f"{error}. Enable JetStream for this account") from error
+        raise
+
+
+async def _create(connection: Connection, required: Document) -> Document:
+    name, replicas = required["name"], _replicas(connection)
+    request = {key: value for key, value in required.items() if value} | {"num_replicas": replicas}
+    attempts = 0
+    while True:
+        try:
+            return await connection.api(f"STREAM.CREATE.{name}", request)
+        except ApiError as error:
+            if error.err_code == _NAME_IN_USE:  # Another node was faster.
+                return await _info(connection, name)
+            if error.transient:
+                raise
+            attempts += 1
+            # Servers that have just started may not know each other yet.
+            if error.err_code != _NO_PEERS or attempts == _CREATE_ATTEMPTS:
+                advice = f"Check the account's limits, and that {replicas} servers run (nats.replicas)"
+                raise ConfigError("nats.servers", f"{error}. {advice}") from error
+        await asyncio.sleep(0.25)
