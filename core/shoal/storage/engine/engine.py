@@ -3,7 +3,7 @@
 Everything in `Engine` runs on the writer thread, or without concurrency while the node opens. Two ordering rules make a
 crash safe:
 
-- An entry is in the journal before it is applied here.
+- An entry is in the journal before its effects are committed here.
 - A journal segment is deleted only after a `wal_checkpoint` has synced the effects of its entries.
 """
 
@@ -134,6 +134,10 @@ class Engine:
         self.rows_pending = 0
         self.bytes_pending = 0
         self.commits = 0
+        self.pinned = False
+        """Whether a copy is reading the files. A commit then does not wait to truncate a WAL, which would fail."""
+        self.write_ahead: Callable[[], None] = lambda: None
+        """Writes the applied entries that the journal still lacks, if the journal is only a cache."""
         self.copied_after = MAX_VERSION
         """While the databases are being copied, the journal must keep the entries after this index.
 
@@ -369,6 +373,7 @@ class Engine:
 
     def commit(self) -> Report:
         """Commit every open transaction, and checkpoint the WALs that have grown large."""
+        self.write_ahead()
         self._put_identity()
         self._index_older()
         for store in self.stores.values():
@@ -384,7 +389,7 @@ class Engine:
         for database in self.databases():
             if database.wal_bytes() >= CHECKPOINT_BYTES or (database.shrunk and not database.shrinking):
                 database.wal_checkpoint()
-            if database.wal_bytes() >= self.settings.wal_limit_bytes:
+            if database.wal_bytes() >= self.settings.wal_limit_bytes and not self.pinned:
                 database.shrink_wal()
         return self.report()
 
