@@ -6,8 +6,9 @@ interrupted restore can simply be run again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
 from typing import Final
 
 from shoal.config import Config
@@ -16,6 +17,7 @@ from shoal.errors import ConfigError, DiskFull, StorageError, TransferRefused
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.files import Files
 from shoal.storage.disk.generation import (
     CURRENT,
     FIRST_GENERATION,
@@ -46,25 +48,29 @@ def restore(
     `progress` is called with the size of each chunk read. Raises InvalidRequest if the files do not form a chain,
     ConfigError if the directory is not empty, DataDirLocked, DiskFull and StorageError.
     """
-    require_chain(backups)
-    for backup in backups:
-        _require_understood(backup)
+    require_restorable(backups)
     places = places_of(config)
     _require_empty(places)
     with ExitStack() as stack:
         for directory in (config.data_dir, *(other.parent for other in places.other_directories)):
             stack.callback(Lock(directory).close)
         _require_empty(places)
-        try:
+        with explaining(config.data_dir, dependencies.files):
             return _fill(backups, config, places, dependencies, progress)
-        except DiskFull as error:
-            free = dependencies.files.free_bytes(config.data_dir)
-            raise DiskFull(
-                f"{config.data_dir} has no space for the backup; only {free:,} bytes are free: free some space, "
-                "then start the same command again"
-            ) from error
-        except TransferRefused as error:
-            raise StorageError(f"the backup cannot be restored by this release: {error.detail}") from error
+
+
+@contextmanager
+def explaining(directory: Path, files: Files) -> Iterator[None]:
+    """Reword the errors of an import into `directory` for the person who runs the restore."""
+    try:
+        yield
+    except DiskFull as error:
+        raise DiskFull(
+            f"{directory} has no space for the backup; only {files.free_bytes(directory):,} bytes are free: "
+            "free some space, then start the same command again"
+        ) from error
+    except TransferRefused as error:
+        raise StorageError(f"the backup cannot be restored by this release: {error.detail}") from error
 
 
 def _fill(
@@ -79,25 +85,31 @@ def _fill(
     write_current(files, places.root, "\n".join([RESTORING, *map(str, places.other_directories)]))
     files.sync_dir(config.data_dir)
     identity = new_identity(config, dependencies.entropy)
-    importer = Importer(files, places, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
-    with closing(importer):
-        importer.abandon()  # remove what an interrupted restore has left
-        for backup in backups:
-            _feed(importer, backup, progress, last=backup is backups[-1])
-        state = importer.seal()
+    state = import_backups(backups, places, identity, dependencies, progress)
     _make_journal(config, dependencies, identity, state)
     write_current(files, places.root, FIRST_GENERATION)
     return identity
 
 
-def _feed(importer: Importer, backup: BackupFile, progress: Callable[[int], None], *, last: bool) -> None:
-    """Import one file of a sequence of full and incremental backups.
+def import_backups(
+    backups: Sequence[BackupFile],
+    places: Places,
+    identity: Identity,
+    dependencies: Dependencies,
+    progress: Callable[[int], None],
+) -> TransferState:
+    """Build and verify the first generation of databases. Raises DiskFull and TransferRefused.
 
     Only events are imported from the earlier files, because the last file contains all the other data.
     """
-    for chunk in backup.chunks():
-        importer.feed(chunk, events_only=not last)
-        progress(len(chunk))
+    importer = Importer(dependencies.files, places, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
+    with closing(importer):
+        importer.abandon()  # remove what an interrupted restore has left
+        for backup in backups:
+            for chunk in backup.chunks():
+                importer.feed(chunk, events_only=backup is not backups[-1])
+                progress(len(chunk))
+        return importer.seal()
 
 
 def _make_journal(
@@ -122,13 +134,16 @@ def _make_journal(
         write_sole_voter(journal, own, state.term, random_bytes)
 
 
-def _require_understood(backup: BackupFile) -> None:
-    manifest = ChunkReader().read(next(backup.chunks()))
-    if not isinstance(manifest, Manifest) or not understands(manifest):
-        raise StorageError(
-            f"{backup.path} was made by shoal {backup.head.release}, whose database format this release cannot read: "
-            "install that release or a later one"
-        )
+def require_restorable(backups: Sequence[BackupFile]) -> None:
+    """Raise InvalidRequest if the files do not form a chain, and StorageError if this release cannot read one."""
+    require_chain(backups)
+    for backup in backups:
+        manifest = ChunkReader().read(next(backup.chunks()))
+        if not isinstance(manifest, Manifest) or not understands(manifest):
+            raise StorageError(
+                f"{backup.path} was made by shoal {backup.head.release}, whose database format this release cannot "
+                "read: install that release or a later one"
+            )
 
 
 def _require_empty(places: Places) -> None:

@@ -1,0 +1,133 @@
+"""Copies a node's database files page by page, so that another node can open them without importing any rows.
+
+The copies belong to no data directory: a node writes its own identity into them at its first commit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+
+import apsw
+import msgspec
+
+from shoal.errors import DatabaseCorrupt, DiskFull, ShuttingDown, StorageError
+from shoal.raft.log import Configuration
+from shoal.storage.engine.engine import CATALOG, Engine, store_file
+from shoal.storage.tables.database import meta_digest, open_connection
+from shoal.storage.tables.schema import CATALOG_MIGRATIONS
+from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta, check_structure
+from shoal.storage.transfer.chunk_format import IDENTITY_KEYS, StoreAt, TransferState
+
+CACHE_BYTES: Final = 2 * 1024 * 1024
+STEP_PAGES: Final = 2_048
+STEPS: Final = 100_000
+"""The number of SQLite virtual machine steps between checks of whether verification may continue."""
+
+
+class FileCopy:
+    """One copy of all databases as of one log entry. Call `pin` and `write`, and always call `close`."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._sources: dict[str, apsw.Connection] = {}
+        self.state = TransferState(0, 0, Configuration(), 0, ())
+        """The entry and the stores that the copy reflects. It is set by `pin`."""
+        self.stopping = False
+        """Any thread may set this, which makes `write` raise ShuttingDown."""
+
+    def pin(self) -> None:
+        """Open a read transaction on every database. Must run on the writer thread, directly after a commit."""
+        engine = self._engine
+        if engine.oldest_committed != engine.applied_index:
+            raise StorageError("commit first: the databases are not all at the same entry")
+        engine.pinned = True
+        for database in engine.databases():
+            source = open_connection(database.path, cache_bytes=0, vfs=engine.settings.vfs, read_only=True)
+            self._sources[database.path.name] = source
+            source.execute("BEGIN")
+            source.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
+        meta = engine.catalog.meta
+        stored = meta.get("configuration")
+        self.state = TransferState(
+            engine.applied_index,
+            engine.applied_term,
+            Configuration() if stored is None else msgspec.msgpack.decode(stored, type=Configuration),
+            int(meta.get("configuration_index", 0)),
+            tuple(StoreAt(name, index) for name, index in sorted(engine.created.items())),
+        )
+
+    def write(self, directory: Path, spare_bytes: Callable[[], int]) -> None:
+        """Write the files into the empty `directory`, and verify every row of them. Blocks.
+
+        `spare_bytes` returns the disk space that appends do not need. Raises DiskFull, DatabaseCorrupt, ShuttingDown.
+        """
+        needed = sum(each.pragma("page_count") * each.pragma("page_size") for each in self._sources.values())
+        full = DiskFull(
+            f"a temporary copy of the databases needs {needed:,} bytes in {directory}: free some space"
+        )
+        if spare_bytes() < needed:
+            raise full
+        try:
+            for name, source in self._sources.items():
+                with closing(apsw.Connection(str(directory / name))) as target:
+                    target.execute("PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF").fetchall()
+                    with target.backup("main", source, "main") as backup:
+                        while not backup.step(STEP_PAGES):
+                            self._raise_if_stopping()
+                            if spare_bytes() < 0:
+                                raise full
+            self.close()
+            for name in file_names(self.state):
+                self._verify(directory / name)
+                remove_identity(directory / name)
+        except apsw.FullError as error:
+            raise full from error
+        except (apsw.CorruptError, apsw.NotADBError) as error:
+            raise _damaged(str(error)) from error
+
+    def _verify(self, path: Path) -> None:
+        found = Verification()
+        with closing(open_connection(path, cache_bytes=CACHE_BYTES)) as connection:
+            connection.set_progress_handler(self._raise_if_stopping, STEPS)
+            if path.name == CATALOG:
+                check_structure(connection, path.name, found, len(CATALOG_MIGRATIONS))
+                check_meta(connection, path.name, found)
+            else:
+                StoreVerifier(connection, path.name, found, lambda: None).verify(structure=True)
+        if not found.ok:
+            raise _damaged(f"{found.problems[0].where}: {found.problems[0].what}")
+
+    def _raise_if_stopping(self) -> bool:
+        if self.stopping:
+            raise ShuttingDown("the node is closing")
+        return False
+
+    def close(self) -> None:
+        """End the read transactions, so that the node can truncate its WALs again."""
+        while self._sources:
+            self._sources.popitem()[1].close()
+        self._engine.pinned = False
+
+
+def file_names(state: TransferState) -> list[str]:
+    """Return the names of a copy's files: one for each store in order, and then the catalogue."""
+    return [*(store_file(*store.key) for store in state.stores), CATALOG]
+
+
+def remove_identity(path: Path, added: Mapping[str, Any] | None = None) -> None:
+    """Remove the node's identity from the meta table of a closed database, and put the `added` values there."""
+    with closing(open_connection(path, cache_bytes=0)) as connection, connection:
+        stored = connection.execute("SELECT key, value FROM meta")
+        meta = {key: value for key, value in stored if key not in IDENTITY_KEYS} | dict(added or {})
+        meta["digest"] = meta_digest(meta)
+        connection.execute("DELETE FROM meta")
+        connection.executemany("INSERT INTO meta VALUES (?, ?)", meta.items())
+
+
+def _damaged(what: str) -> DatabaseCorrupt:
+    return DatabaseCorrupt(
+        f"this node's databases are damaged ({what}): stop the node, and start it with an empty data directory"
+    )
