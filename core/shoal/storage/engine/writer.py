@@ -210,6 +210,7 @@ class Writer:
         self._release_reserve()
         self._call(self._full)
         self._engine.rollback()
+        self._engine.write_ahead()
         applied = self._engine.oldest_applied
         records = self._journal.read(applied)
         self._engine.replay(
