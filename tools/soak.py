@@ -102,6 +102,13 @@ SETS: Final = (
         ("tests/e2e/test_kill9.py", "tests/e2e/test_subscriptions.py"),
     ),
     LongSet(
+        "jetstream",
+        2,
+        "clusters on JetStream under faults of nodes and NATS servers",
+        ("tests", "-m", "soak", "-k", "jetstream"),
+        expected_s=240,
+    ),
+    LongSet(
         "updates",
         1,
         "4 rolling updates of a cluster from each release, and back",
@@ -113,7 +120,7 @@ SETS: Final = (
         "the tests of real processes that are too long for `make test`",
         (
             *("tests/e2e", "tests/released", "-m", "soak"),
-            *("-k", "not rolling_update and not kill9 and not test_subscriptions"),
+            *("-k", "not rolling_update and not kill9 and not test_subscriptions and not jetstream"),
         ),
         expected_s=180,
     ),
@@ -129,7 +136,12 @@ SETS: Final = (
         "the other tests that are too long for `make test`",
         (
             *("tests", "--ignore=tests/e2e", "--ignore=tests/released", "--ignore=tests/micropython"),
-            *("-m", "soak", "-k", "not any_mutants and not schemathesis and not a_broken_rule_is_found"),
+            *(
+                "-m",
+                "soak",
+                "-k",
+                "not any_mutants and not schemathesis and not a_broken_rule_is_found and not jetstream",
+            ),
         ),
         expected_s=200,
     ),

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import pty
+import shutil
 import signal
 import sys
 import time
@@ -23,6 +24,7 @@ import pytest
 from shoal.security.tokens import TokenFile
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.processes.shoald import PATIENCE_S, clean_environ, family, gone, line_of, number, up
+from tests.support.servers.nats import require_nats
 from tests.support.simulation.seeds import quick_first
 
 MAX_OUTAGE_S = 2.0
@@ -320,3 +322,44 @@ async def test_taken_ports_are_named(tmp_path: Path) -> None:
     assert f"port {port + 101} is taken".encode() in errors
     assert f"from 127.0.0.1:{port + 100} to 127.0.0.1:{port + 102}".encode() in errors
     assert process.returncode == 2
+
+
+@asynccontextmanager
+async def on_jetstream(data_dir: Path, count: int) -> AsyncIterator[tuple[Cluster, list[dict[str, Any]]]]:
+    """Yield the nodes and the NATS servers of `shoal up --jetstream`."""
+    require_nats()
+    async with up(data_dir, "--nodes", str(count), "--jetstream", "--json", listen=free_block()) as process:
+        announced = json.loads(await line_of(process))
+        async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=PATIENCE_S)) as session:
+            yield Cluster(process, announced["nodes"], session), announced["nats"]
+
+
+async def test_nodes_on_jetstream_share_one_store_and_stop_with_their_servers(tmp_path: Path) -> None:
+    async with on_jetstream(tmp_path / "data", 2) as (running, servers):
+        assert [server["id"] for server in servers] == ["s1", "s2", "s3"]
+        for node in running.nodes:
+            assert await running.append(node, node["id"])
+        for node in running.nodes:
+            assert await running.stored(node) == ["n1", "n2"]
+        processes = family(running.process)
+        assert {each.pid for each in processes[1:]} == {each["pid"] for each in running.nodes + servers}
+        os.killpg(running.process.pid, signal.SIGINT)
+        assert await asyncio.wait_for(running.process.wait(), PATIENCE_S) == 0
+        await gone(processes)
+
+
+@pytest.mark.soak
+async def test_the_events_on_jetstream_outlive_the_nodes_and_a_dead_server_is_reported(
+    tmp_path: Path,
+) -> None:
+    async with on_jetstream(tmp_path / "data", 1) as (running, _):
+        assert await running.append(running.nodes[0], "kept")
+        processes = family(running.process)
+        running.process.kill()
+        await gone(processes)
+    await asyncio.to_thread(shutil.rmtree, tmp_path / "data" / "n1")
+    async with on_jetstream(tmp_path / "data", 3) as (running, servers):
+        for node in running.nodes:
+            assert await running.stored(node) == ["kept"]
+        os.kill(servers[1]["pid"], signal.SIGKILL)
+        await asyncio.wait_for(running.process.stderr.readuntil(b"NATS server s2 ended"), PATIENCE_S)

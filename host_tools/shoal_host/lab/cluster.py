@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, Self
 
 import aiohttp
@@ -17,7 +19,8 @@ from shoal.testing.faulty_files import DiskFaults, FaultFile
 from shoal_host.lab.network import Network
 from shoal_host.local.children import Child, poll
 from shoal_host.local.cluster import leader_index
-from shoal_host.local.cluster_layout import Place, shoald_options
+from shoal_host.local.cluster_layout import Place, cluster_options, shoald_options
+from shoal_host.local.nats_servers import NatsServers
 
 READY_S: Final = 30.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=1.0)
@@ -103,6 +106,11 @@ class LabNode:
             self._child.kill()
             await self._child.ended()
 
+    async def wipe(self) -> None:
+        """Kill the node and delete its data directory."""
+        await self.kill()
+        await asyncio.to_thread(shutil.rmtree, self.place.data_dir)
+
     async def stop(self) -> None:
         """Send SIGTERM, and SIGKILL if the process does not exit."""
         self._exit_expected = True
@@ -153,9 +161,17 @@ class LabNode:
 
 
 class LabCluster:
-    """The lab's nodes and their network. `async with` starts the nodes on entry and stops them on exit."""
+    """The lab's nodes, their network and their NATS servers, if any. `async with` starts and stops them."""
 
-    def __init__(self, places: Sequence[Place], network: Network, died: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        places: Sequence[Place],
+        network: Network,
+        died: Callable[[str], None],
+        nats: NatsServers | None = None,
+    ) -> None:
+        self.nats = nats
+        self.servers = nats.servers if nats else []
         self._places = places
         self._died = died
         self.network = network
@@ -181,11 +197,16 @@ class LabCluster:
     async def close(self) -> None:
         """Stop the nodes, then remove their network."""
         await asyncio.gather(*(node.stop() for node in self.nodes))
+        for server in self.servers:
+            server.kill()
         await self.network.close()
         await self._session.close()
 
     async def start_all(self) -> None:
         """Start stopped nodes, and wait until there is a leader and all nodes list their stores. Raises Unavailable."""
+        if self.nats is not None:
+            self.nats.start()
+            await asyncio.to_thread(self.nats.wait_ready)
         for node in self.nodes:
             if not node.running:
                 await node.start()
@@ -199,12 +220,21 @@ class LabCluster:
         infos = await self.infos()
         return leader_index(infos) is not None and all(info and info["stores"] for info in infos)
 
+    async def until_serving(self, since: str) -> None:
+        """Wait until every node completes a linearizable read. Raises Unavailable."""
+        for node in self.nodes:
+            read = partial(node.ask, "/v1/events?limit=1&consistency=linearizable")
+            try:
+                await asyncio.wait_for(poll(read), READY_S)
+            except TimeoutError:
+                raise Unavailable(f"{node.node_id} serves no read {READY_S:g} s after {since}") from None
+
     async def leader(self) -> int | None:
         """Return the leader's index in `nodes`, or None if no node claims to be the leader."""
         return leader_index(await self.infos())
 
     async def term(self) -> int:
-        """Return the highest Raft term that any node reports."""
+        """Return the highest term that any node reports."""
         return max((info["node"]["term"] for info in await self.infos() if info), default=0)
 
     async def infos(self) -> list[dict[str, Any] | None]:
@@ -215,7 +245,8 @@ class LabCluster:
         place = self._places[number]
         faults = place.data_dir.with_name(f"{place.node_id}.faults.json")
         own = ["--faults", str(faults), *self.network.node_options(number)]
-        return [*own, "--", *shoald_options(place, self._places)]
+        options = self.nats.node_options if self.nats else cluster_options
+        return [*own, "--", *shoald_options(place, self._places, options)]
 
 
 def _environ(environ: Mapping[str, str]) -> dict[str, str]:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from shoal.config import DEFAULT_JETSTREAM_CLUSTER
 from shoal.testing.faulty_files import DiskFaults
 from shoal_host.lab.cluster import LabCluster
-from shoal_host.lab.schedule import Fault
+from shoal_host.lab.schedule import OF_SERVERS, Fault
+from shoal_host.local.nats_servers import NatsServer, NatsServers
 
 
 class Injector:
@@ -18,17 +20,24 @@ class Injector:
         self._log = log
         self._stalls = 0
         self._active: list[tuple[Fault, int]] = []
+        self._faulty_servers: list[NatsServer] = []
 
     async def begin(self, faults: tuple[Fault, ...]) -> list[str]:
-        """Inject the faults, and return the ids of the affected nodes."""
-        taken = {fault.target for fault in faults}
+        """Inject the faults, and return the ids of the affected nodes and servers. Raises Unavailable."""
+        taken = {fault.target for fault in faults if fault.kind not in OF_SERVERS}
         for fault in faults:
+            if self._cluster.nats is not None and fault.kind in OF_SERVERS:
+                await self._begin_at_server(fault, self._cluster.nats)
+                continue
             target = fault.target
             if target is None:
                 target = await self._leading(taken)
             self._active.append((fault, target))
             await self._begin(fault, target)
-        return [self._cluster.nodes[target].node_id for _, target in self._active]
+        if faults[0].until_failover:
+            await self._cluster.until_serving(f"{faults[0].kind} at one of the NATS servers")
+        nodes = [self._cluster.nodes[target].node_id for _, target in self._active]
+        return nodes + [server.name for server in self._faulty_servers]
 
     async def end(self) -> None:
         """Revert all faults, restart the nodes that are down, and wait until they are ready. Raises Unavailable."""
@@ -37,10 +46,36 @@ class Injector:
         for _, target in active:
             self._cluster.nodes[target].resume()
             await self._cluster.nodes[target].set_disk_faults(DiskFaults())
+        servers, self._faulty_servers = self._faulty_servers, []
+        for server in servers:
+            server.resume()
+            server.start()
+        if self._cluster.nats is not None:
+            await asyncio.to_thread(self._cluster.nats.wait_ready)
         down = [node for node in self._cluster.nodes if not node.running]
         for node in down:
             await node.start()
         await asyncio.gather(*(node.ready() for node in down))
+        if self._cluster.nats is not None:
+            await self._cluster.until_serving("all faults were reverted")
+
+    async def _begin_at_server(self, fault: Fault, nats: NatsServers) -> None:
+        from shoal.jetstream.names import Names
+
+        if fault.kind == "nats-kill-all":
+            servers = nats.servers
+        elif fault.target is None:
+            leader = await asyncio.to_thread(nats.stream_leader, Names(DEFAULT_JETSTREAM_CLUSTER).stream)
+            servers = [leader or nats.servers[0]]
+        else:
+            servers = [nats.servers[fault.target % len(nats.servers)]]
+        self._log(f"{fault} at {' '.join(server.name for server in servers)}")
+        self._faulty_servers += servers
+        for server in servers:
+            if fault.kind == "nats-pause":
+                server.pause()
+            else:
+                server.kill()
 
     async def _leading(self, taken: set[int | None]) -> int:
         leader = await self._cluster.leader()
@@ -54,6 +89,8 @@ class Injector:
         match fault.kind:
             case "kill":
                 await node.kill()
+            case "wipe":
+                await node.wipe()
             case "pause":
                 node.pause()
             case "cut":
@@ -72,7 +109,8 @@ class Injector:
                 await node.set_disk_faults(DiskFaults(full=True))
 
     async def _cut(self, target: int, *, outwards: bool) -> None:
-        for other in range(len(self._cluster.nodes)):
+        # The network numbers the NATS servers after the nodes.
+        for other in range(len(self._cluster.nodes) + len(self._cluster.servers)):
             if other != target:
                 source, end = (target, other) if outwards else (other, target)
                 await self._cluster.network.cut(source, end)

@@ -13,7 +13,7 @@ import msgspec
 from shoal.testing.history import History, Operation
 from shoal.testing.history_checks import check
 from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, Line, OperationRecord
-from shoal_host.lab.schedule import NONE
+from shoal_host.lab.schedule import NONE, OF_SERVERS
 
 QUORUM_FROM: Final = 3
 """The smallest cluster size that stays available while one node is faulty."""
@@ -126,6 +126,8 @@ def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
             found.append(
                 f"under {row.fault} there were {row.operations} operations and {row.acked} acknowledgements"
             )
+        elif row.fault in OF_SERVERS:
+            continue  # An election in NATS can outlast the fault, so the injector checks the failover instead.
         elif row.acked_during == 0 and nodes >= QUORUM_FROM and row.stayed_ms > ELECTED_MS:
             found.append(f"during {row.fault} nothing was acknowledged, although a majority was healthy")
     return found

@@ -20,6 +20,7 @@ from shoal_host.lab.report import Report, evaluate
 from shoal_host.lab.schedule import NONE, Episode, Kind, plan
 from shoal_host.lab.workload import Workload, drain_all
 from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
+from shoal_host.local.nats_servers import NatsServers
 
 HISTORY: Final = "history.ndjson"
 CONSUMERS: Final = 2
@@ -42,14 +43,18 @@ class Plan:
     clients: int = 8
     kinds_requested: bool = False
     """Whether the user chose `kinds` explicitly. If so, no kind of fault may be skipped."""
+    jetstream: bool = False
 
 
 async def run(plan_: Plan, log: Callable[[str], None]) -> Report:
     """Run the plan and report progress to `log`. Raises ShoalError if the nodes or network cannot be set up."""
+    if plan_.jetstream and plan_.network == "namespaces":
+        raise ConfigError("--network", "--jetstream works only with --network proxies")
+    nats = NatsServers.for_nodes(plan_.data_dir) if plan_.jetstream else None
     plan_ = await _without_unsupported_faults(plan_, log)
     episodes = plan(plan_.seed, plan_.nodes, plan_.seconds, plan_.kinds)
     require_empty(plan_.data_dir)
-    network, places = await _place(plan_)
+    network, places = await _place(plan_, nats)
     path = plan_.data_dir / HISTORY
     with Recorder(path) as recorder:
         recorder.add(Began(plan_.seed, plan_.nodes, plan_.seconds, plan_.kinds, network.name))
@@ -59,7 +64,7 @@ async def run(plan_: Plan, log: Callable[[str], None]) -> Report:
             recorder.add(Found(what))
 
         log(f"starting {plan_.nodes} node(s) on {network.name}, seed {plan_.seed}, in {plan_.data_dir}")
-        async with LabCluster(places, network, died) as cluster:
+        async with LabCluster(places, network, died, nats) as cluster:
             first_term = await cluster.term()
             elections = None
             try:
@@ -117,26 +122,32 @@ async def _record_final_state(cluster: LabCluster, plan_: Plan, recorder: Record
 async def _restart_all(cluster: LabCluster) -> None:
     """Kill all nodes at once and restart them, so that events that were held only in memory are lost.
 
-    The final check then shows whether all acknowledged events were on disk.
+    The final check then shows whether all acknowledged events were on disk. On JetStream, the NATS servers are killed
+    too, and the first node loses its cache, so that its events must come from NATS.
     """
+    for server in cluster.servers:
+        server.kill()
     await asyncio.gather(*(node.kill() for node in cluster.nodes))
+    if cluster.servers:
+        await cluster.nodes[0].wipe()
     await cluster.start_all()
 
 
-async def _place(plan_: Plan) -> tuple[Network, list[Place]]:
+async def _place(plan_: Plan, nats: NatsServers | None) -> tuple[Network, list[Place]]:
     """Choose the kind of network, and assign each node its addresses and directories."""
     numbers = range(plan_.nodes)
     node_ids = [f"n{number + 1}" for number in numbers]
     tls: dict[str, Path] = {}
-    if plan_.nodes > 1:
+    if plan_.nodes > 1 and nats is None:
         tls = await asyncio.to_thread(issue_identities, plan_.data_dir / "tls", node_ids)
-    if await _has_namespaces(plan_):
+    if nats is None and await _has_namespaces(plan_):
         network: Network = namespaces.Namespaces(plan_.nodes)
         ports = [(_HTTP_PORT, _PEER_PORT)] * plan_.nodes
     else:
         free = free_ports(2 * plan_.nodes)
         ports = list(zip(free[::2], free[1::2], strict=True))
-        network = Proxies([f"127.0.0.1:{peer}" for _, peer in ports])
+        peers = [peer for _, peer in ports] + [server.port for server in (nats.servers if nats else ())]
+        network = Proxies([f"127.0.0.1:{peer}" for peer in peers])
     places = [
         Place(
             node_id,

@@ -10,10 +10,14 @@ import msgspec
 
 from shoal.errors import ConfigError
 
-Kind = Literal["kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk"]
-KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+_CommonKind = Literal["kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk"]
+Kind = Literal[_CommonKind, "wipe", "nats-kill", "nats-pause", "nats-kill-all"]
+KINDS: Final[tuple[Kind, ...]] = get_args(_CommonKind)
+JETSTREAM_KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
+OF_SERVERS: Final = frozenset[Kind]({"nats-kill", "nats-pause", "nats-kill-all"})
+"""The faults of NATS servers."""
 BETWEEN_NODES: Final = frozenset[Kind]({"cut", "one-way", "delay"})
-"""The network faults, which need more than one node."""
+"""The network faults, which need more than one node, or JetStream."""
 
 NONE: Final = "none"
 """The report's name for the time before the first fault."""
@@ -24,11 +28,14 @@ _BEFORE_S: Final = 2.0
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """One fault of one node.
+    """One fault of one node or NATS server.
 
     `target` is the node's index, or None for whichever node is the leader at injection time. A one-way cut blocks
     outgoing traffic if `outwards` is true, and otherwise incoming traffic. `amount_ms` is the added network or disk
     latency. If `once` is set, `amount_ms` is instead the length of a single disk stall.
+
+    For a NATS server, None means the leader of the stream. If `until_failover` is set, the fault also stays until the
+    nodes work without that server.
     """
 
     kind: Kind
@@ -36,6 +43,7 @@ class Fault(msgspec.Struct, frozen=True):
     outwards: bool = False
     amount_ms: int = 0
     once: bool = False
+    until_failover: bool = False
 
     def __str__(self) -> str:
         details = {
@@ -45,7 +53,7 @@ class Fault(msgspec.Struct, frozen=True):
             if self.once
             else f"{self.amount_ms} ms per sync",
         }
-        detail = details.get(self.kind)
+        detail = "until the failover" if self.until_failover else details.get(self.kind)
         return f"{self.kind} ({detail})" if detail else self.kind
 
 
@@ -61,12 +69,15 @@ class Episode(msgspec.Struct, frozen=True):
     faults: tuple[Fault, ...]
 
 
-def choose_kinds(wanted: Sequence[str], nodes: int) -> tuple[Kind, ...]:
+def choose_kinds(wanted: Sequence[str], nodes: int, *, jetstream: bool = False) -> tuple[Kind, ...]:
     """Validate the fault kinds in `wanted`. If it is empty, return all possible kinds. Raises ConfigError."""
-    possible = [kind for kind in KINDS if nodes > 1 or kind not in BETWEEN_NODES]
+    known = JETSTREAM_KINDS if jetstream else KINDS
+    possible = [kind for kind in known if jetstream or nodes > 1 or kind not in BETWEEN_NODES]
     for kind in wanted:
-        if kind not in KINDS:
-            raise ConfigError("--faults", f"{kind!r} is not one of {', '.join(KINDS)}")
+        if kind not in JETSTREAM_KINDS:
+            raise ConfigError("--faults", f"{kind!r} is not one of {', '.join(known)}")
+        if kind not in known:
+            raise ConfigError("--faults", f"{kind} needs --jetstream")
         if kind not in possible:
             raise ConfigError("--faults", f"{kind} is a fault between nodes, use --nodes 3")
     return tuple(kind for kind in possible if not wanted or kind in wanted)
@@ -106,7 +117,10 @@ def _faults(rng: random.Random, nodes: int, kind: Kind, kinds: Sequence[Kind]) -
             _fault(rng, each, target)
             for each, target in zip((kind, rng.choice(others)), targets, strict=True)
         )
-    return (_fault(rng, kind, rng.choice((targets[0], None))),)
+    target = rng.choice((targets[0], None))
+    if kind in {"nats-kill", "nats-pause"}:
+        return (Fault(kind, target, until_failover=rng.random() < 0.5),)
+    return (_fault(rng, kind, target),)
 
 
 def _fault(rng: random.Random, kind: Kind, target: int | None) -> Fault:

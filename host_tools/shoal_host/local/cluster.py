@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from shoal.errors import Unavailable
 from shoal_host.local.children import poll
-from shoal_host.local.cluster_layout import Place, cluster_options
+from shoal_host.local.cluster_layout import Options, Place, cluster_options
 from shoal_host.local.node import (
     READY_S,
     STOP_S,
@@ -24,7 +24,6 @@ from shoal_host.terminal.output import note
 
 _POLL_S: Final = 0.1
 
-Options = Callable[[Place, Sequence[Place]], list[str]]
 OnOutput = Callable[[str], None]
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import socket
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,6 +13,7 @@ from typing import Final
 from shoal.base.address import join_address, split_address
 from shoal.errors import ConfigError
 
+NATS_DIR: Final = "nats"
 _PEERS_ABOVE: Final = 100
 _PORTS: Final = range(15_000, 31_000)
 
@@ -33,14 +34,12 @@ class Place:
         return f"http://{self.listen}"
 
 
+Options = Callable[[Place, Sequence[Place]], list[str]]
+
+
 def shoald_arguments(data_dir: Path, listen: str, options: Sequence[str] = ()) -> list[str]:
     """Return the Python command-line arguments that start `shoald`."""
     return ["-m", "shoal", "--data-dir", str(data_dir), "--listen", listen, *options]
-
-
-def shoald_options(place: Place, places: Sequence[Place]) -> list[str]:
-    """Return all `shoald` options for the node at `place`."""
-    return ["--data-dir", str(place.data_dir), "--listen", place.listen, *cluster_options(place, places)]
 
 
 def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
@@ -61,6 +60,11 @@ def cluster_options(place: Place, places: Sequence[Place]) -> list[str]:
 def jetstream_options(urls: Sequence[str], place: Place, _places: Sequence[Place]) -> list[str]:
     """Return the `shoald` options for a node whose log is on the NATS servers at `urls`."""
     return ["--node-id", place.node_id, "--mode", "jetstream", "--nats", ",".join(urls)]
+
+
+def shoald_options(place: Place, places: Sequence[Place], options: Options = cluster_options) -> list[str]:
+    """Return all `shoald` options for the node at `place`."""
+    return ["--data-dir", str(place.data_dir), "--listen", place.listen, *options(place, places)]
 
 
 def places_in(data_dir: Path, listen: str, count: int) -> list[Place]:
@@ -94,7 +98,13 @@ def places_on_free_ports(directory: Path, node_ids: Sequence[str]) -> list[Place
 
 def count_nodes(data_dir: Path) -> int:
     """Return the number of cluster nodes that were created below `data_dir`."""
-    return sum(1 for path in data_dir.glob("tls/n*") if path.is_dir())
+    pattern = "n[1-9]" if has_nats(data_dir) else "tls/n*"
+    return sum(1 for path in data_dir.glob(pattern) if path.is_dir())
+
+
+def has_nats(data_dir: Path) -> bool:
+    """Return whether local NATS servers keep their files below `data_dir`."""
+    return (data_dir / NATS_DIR / "s1" / "server.conf").is_file()
 
 
 def issue_identities(directory: Path, node_ids: Sequence[str]) -> dict[str, Path]:

@@ -9,15 +9,17 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from functools import cache
 from http.client import HTTPConnection, HTTPException
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, Self
 
 from shoal.errors import ConfigError, Unavailable
 from shoal_host.local.children import tied_to_parent
-from shoal_host.local.cluster_layout import free_ports
+from shoal_host.local.cluster_layout import NATS_DIR, Place, free_ports, jetstream_options
 
 _OLDEST: Final = (2, 14, 3)
 _READY_S: Final = 60.0
@@ -68,16 +70,27 @@ class NatsServer:
         """Whether the process exists. A paused server counts as running."""
         return self.process is not None and self.process.poll() is None
 
+    def fields(self) -> dict[str, object]:
+        """Return the fields that `shoal up --json` prints for this server."""
+        pid = self.process and self.process.pid
+        return {"id": self.name, "url": self.url, "pid": pid, "data_dir": str(self.directory)}
+
     def start(self) -> None:
         """Start the server unless it is running, and return at once. It ends when the calling thread ends."""
         if self.running:
             return
         command = tied_to_parent(require_server(), "--config", "server.conf", "--store_dir", "store")
-        self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        (self.directory / "server.conf").write_text(
-            f"server_name: {self.name}\nlisten: 127.0.0.1:{self.port}\n"
-            f"http: 127.0.0.1:{self.monitor_port}\n{self.settings}\n"
-        )
+        try:
+            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            (self.directory / "server.conf").write_text(
+                f"server_name: {self.name}\nlisten: 127.0.0.1:{self.port}\n"
+                f"http: 127.0.0.1:{self.monitor_port}\n{self.settings}\n"
+            )
+        except OSError as error:
+            raise ConfigError(
+                "--data-dir",
+                f"{self.directory} cannot be written: {error.strerror}; choose another directory",
+            ) from error
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 command,
@@ -120,10 +133,10 @@ class NatsServer:
         except (OSError, HTTPException, ValueError):
             return {}
 
-    def last_output(self) -> str:
-        """Return the end of the server's log, indented."""
+    def describe_exit(self) -> str:
+        """Return a message that reports the server's exit, with the end of its log."""
         lines = self.log.read_text("utf-8", "replace").splitlines()[-_LAST_LINES:]
-        return "\n".join(f"  {line}" for line in lines)
+        return "\n  ".join((f"NATS server {self.name} ended; its last output:", *lines))
 
     def _signal(self, number: signal.Signals) -> None:
         if self.process is not None:
@@ -151,6 +164,13 @@ class NatsServers:
                 (f"jetstream {{ {jetstream} }}", cluster if count > 1 else "", settings)
             )
 
+    @classmethod
+    def for_nodes(cls, data_dir: Path) -> Self:
+        """Return three servers for the nodes below `data_dir`. Raises ConfigError if NATS or its client is missing."""
+        import_module("shoal.jetstream")
+        require_server()
+        return cls(data_dir / NATS_DIR)
+
     def __enter__(self) -> Self:
         """Start the servers, and wait until they are ready. Raises ConfigError or Unavailable."""
         try:
@@ -165,6 +185,11 @@ class NatsServers:
         """Kill the servers."""
         self.kill()
 
+    def node_options(self, place: Place, places: Sequence[Place]) -> list[str]:
+        """Return the `shoald` options for a node that uses these servers and can check that they sync."""
+        monitors = ",".join(server.monitor_url for server in self.servers)
+        return [*jetstream_options(self.urls, place, places), "--nats-monitor", monitors]
+
     def start(self) -> None:
         """Start the servers that are not running, and return at once. Raises ConfigError."""
         for server in self.servers:
@@ -174,9 +199,7 @@ class NatsServers:
         """Whether every server is healthy and its streams are up to date. Raises Unavailable if one has exited."""
         for server in self.servers:
             if not server.running:
-                raise Unavailable(
-                    f"NATS server {server.name} ended; its last output:\n{server.last_output()}"
-                )
+                raise Unavailable(server.describe_exit())
         return all(server.monitor("/healthz").get("status") == "ok" for server in self.servers)
 
     def wait_ready(self) -> None:

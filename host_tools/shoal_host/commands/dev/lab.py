@@ -26,10 +26,12 @@ Examples:
   shoal lab
   shoal lab --nodes 3 --minutes 10 --seed 7
   shoal lab --nodes 1 --faults kill,slow-disk --data-dir ./lab --json
+  shoal lab --jetstream --minutes 5
   shoal lab --check ./lab/history.ndjson
 """
 )
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Nodes to start.")
+@click.option("--jetstream", is_flag=True, help="Keep the log on three NATS servers, which get faults too.")
 @click.option(
     "--minutes", type=click.FloatRange(0.05, 1440), default=1.0, show_default=True, help="How long to run."
 )
@@ -42,7 +44,8 @@ Examples:
     "--faults",
     metavar="LIST",
     default="",
-    help="kill,pause,cut,one-way,delay,slow-disk,full-disk, or some of them. [default: all that apply]",
+    help="kill,pause,cut,one-way,delay,slow-disk,full-disk, or some of them. With --jetstream also "
+    "wipe,nats-kill,nats-pause,nats-kill-all. [default: all that apply]",
 )
 @click.option(
     "--clients", type=click.IntRange(1, 200), default=8, show_default=True, help="Number of clients."
@@ -69,6 +72,7 @@ Examples:
 def lab(
     *,
     nodes: int,
+    jetstream: bool,
     minutes: float,
     seed: int | None,
     faults: str,
@@ -82,7 +86,8 @@ def lab(
 
     Nodes are killed, paused, disconnected in one or both directions, delayed, and given slow or full disks.
     Meanwhile clients of all nodes append with expected versions, read with each consistency, and consume a
-    subscription. Finally all nodes are killed at once and restarted.
+    subscription. Finally all nodes are killed at once and restarted. With --jetstream, nodes also lose their
+    data directories, and NATS servers are killed and paused.
 
     The command then checks the results. No acknowledged event may be lost or stored twice. Versions and positions
     must have no gaps, and reads must be linearizable. Every event must be delivered, and must not be delivered
@@ -101,7 +106,7 @@ def lab(
         report = evaluate(read_lines(check), history=str(check))
     else:
         wanted = [name.strip() for name in faults.split(",") if name.strip()]
-        kinds = choose_kinds(wanted, nodes)
+        kinds = choose_kinds(wanted, nodes, jetstream=jetstream)
         directory = data_dir or Path(tempfile.mkdtemp(prefix="shoal-lab-"))
         seed = secrets.randbelow(10**6) if seed is None else seed
         plan = Plan(
@@ -113,6 +118,7 @@ def lab(
             network,  # type: ignore[arg-type]  # Click has checked the choice
             clients,
             kinds_requested=bool(wanted),
+            jetstream=jetstream,
         )
         try:
             report = run_until_signalled(run(plan, _log))

@@ -19,7 +19,7 @@ from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, json_opti
 from shoal_host.commands.dev.up_cluster import up_cluster
 from shoal_host.local.agent import LocalAgent, show_readings
 from shoal_host.local.children import Child, discard
-from shoal_host.local.cluster_layout import count_nodes
+from shoal_host.local.cluster_layout import count_nodes, has_nats
 from shoal_host.local.node import (
     STOP_S,
     Died,
@@ -42,11 +42,13 @@ Examples:
   shoal up --agent --open --data-dir ./shoal-data
   shoal up --listen 127.0.0.1:4600 --json
   shoal up --nodes 3 --data-dir ./cluster
+  shoal up --nodes 3 --jetstream --data-dir ./cluster-on-nats
 """
 )
 @click.option(
     "--nodes", type=click.IntRange(1, MEMBERS_MAX), default=1, show_default=True, help="Nodes to start."
 )
+@click.option("--jetstream", is_flag=True, help="Also start three NATS servers, and keep the log on them.")
 @data_dir_option
 @click.option(
     "--listen",
@@ -80,6 +82,7 @@ Examples:
 def up(
     *,
     nodes: int,
+    jetstream: bool,
     data_dir: Path,
     listen: str,
     agent: bool,
@@ -97,21 +100,19 @@ def up(
     again, p2 to pause it, and c2 to let it continue.
 
     With --json the first line, once all nodes are ready, is {"nodes": [{"id", "url", "pid", "data_dir"}]}.
+    With --jetstream it also has "nats", which lists the same fields for each NATS server.
     """
-    existing = count_nodes(data_dir)
-    if existing not in {0, nodes}:
-        raise ConfigError(
-            "--nodes", f"{data_dir} holds a cluster of {existing} nodes, use --nodes {existing}"
-        )
+    _require_same_cluster(data_dir, nodes, jetstream=jetstream)
     if archives:
         load({"archives": archives}, {}, None)  # report a mistake here, and not as the death of a node
         os.environ["SHOAL_ARCHIVES"] = ",".join(archives)
     on_output = _log if logs else discard
-    if nodes > 1:
+    if nodes > 1 or jetstream:
         up_cluster(
             data_dir.absolute(),
             listen,
             nodes,
+            jetstream=jetstream,
             agent_interval_s=interval if agent else None,
             open_page=open_page,
             on_output=on_output,
@@ -138,6 +139,23 @@ def up(
         sys.exit(error.exit_code)
     finally:
         forget_unprinted()
+
+
+def _require_same_cluster(data_dir: Path, nodes: int, *, jetstream: bool) -> None:
+    """Raise ConfigError if `data_dir` holds a cluster that the options do not describe."""
+    if has_nats(data_dir):
+        if not jetstream:
+            raise ConfigError("--data-dir", f"{data_dir} holds a cluster on JetStream: add --jetstream")
+        return  # On JetStream, the number of nodes may differ from run to run.
+    existing = count_nodes(data_dir)
+    if existing and jetstream:
+        raise ConfigError(
+            "--data-dir", f"{data_dir} holds a cluster without JetStream: choose another directory"
+        )
+    if existing not in {0, nodes}:
+        raise ConfigError(
+            "--nodes", f"{data_dir} holds a cluster of {existing} nodes, use --nodes {existing}"
+        )
 
 
 class _SingleNode:

@@ -16,7 +16,8 @@ from shoal.system.safe_output import forget_unprinted
 from shoal_host.local.agent import LocalAgent, show_readings
 from shoal_host.local.children import discard
 from shoal_host.local.cluster import LocalCluster
-from shoal_host.local.cluster_layout import Place, issue_identities, places_in
+from shoal_host.local.cluster_layout import Place, cluster_options, issue_identities, places_in
+from shoal_host.local.nats_servers import NatsServer, NatsServers
 from shoal_host.local.node import (
     LocalNode,
     require_free,
@@ -37,6 +38,7 @@ def up_cluster(
     listen: str,
     count: int,
     *,
+    jetstream: bool,
     agent_interval_s: float | None,
     open_page: bool,
     on_output: Callable[[str], None],
@@ -44,47 +46,56 @@ def up_cluster(
 ) -> None:
     """Run `count` nodes until a signal arrives. Raises ConfigError, Died or Unavailable."""
     places = places_in(data_dir, listen, count)
-    _require_available(data_dir, places)
-    issue_identities(data_dir / "tls", [place.node_id for place in places])
-    cluster = LocalCluster(places, on_output)
+    _require_available(data_dir, places, peer_ports=not jetstream)
+    nats = NatsServers.for_nodes(data_dir) if jetstream else None
+    if nats is None:
+        issue_identities(data_dir / "tls", [place.node_id for place in places])
+    cluster = LocalCluster(places, on_output, nats.node_options if nats else cluster_options)
     try:
-        asyncio.run(_run(cluster, agent_interval_s, open_page=open_page, as_json=as_json))
+        asyncio.run(_run(cluster, nats, agent_interval_s, open_page=open_page, as_json=as_json))
     finally:
         forget_unprinted()
 
 
-def _require_available(data_dir: Path, places: Sequence[Place]) -> None:
+def _require_available(data_dir: Path, places: Sequence[Place], *, peer_ports: bool) -> None:
     """Raises ConfigError if a port or a directory is already in use."""
     if (data_dir / "db").exists():
         raise ConfigError(
             "--data-dir", f"{data_dir} holds a single node: choose another directory for a cluster"
         )
     last = places[-1]
-    ports = (
-        f"--listen; {len(places)} nodes use the ports from {places[0].listen} to {last.listen}"
-        f" and from {places[0].peer_listen} to {last.peer_listen}"
-    )
+    ports = f"--listen; {len(places)} nodes use the ports from {places[0].listen} to {last.listen}"
+    if peer_ports:
+        ports += f" and from {places[0].peer_listen} to {last.peer_listen}"
     for place in places:
         require_free(place.listen, ports)
-        require_free(place.peer_listen, ports)
+        if peer_ports:
+            require_free(place.peer_listen, ports)
         require_unused(place.data_dir)
 
 
 async def _run(
-    cluster: LocalCluster, agent_interval_s: float | None, *, open_page: bool, as_json: bool
+    cluster: LocalCluster,
+    nats: NatsServers | None,
+    agent_interval_s: float | None,
+    *,
+    open_page: bool,
+    as_json: bool,
 ) -> None:
     stop = asyncio.Event()
 
     def signalled() -> None:
         if stop.is_set():  # a second Ctrl-C kills the nodes at once
             cluster.kill_all()
+            if nats is not None:
+                nats.kill()
         stop.set()
 
     loop = asyncio.get_running_loop()
     for number in ending_signals():
         loop.add_signal_handler(number, signalled)
     stopping = asyncio.create_task(stop.wait())
-    starting = asyncio.create_task(_start(cluster))
+    starting = asyncio.create_task(_start(cluster, nats))
     extra: list[asyncio.Task[None]] = []
     agent: LocalAgent | None = None
     try:
@@ -97,10 +108,12 @@ async def _run(
         if agent_interval_s is not None:
             agent = LocalAgent(first, agent_interval_s, discard)
             await agent.start()
-        _announce(cluster, leader, as_json=as_json)
+        servers = nats.servers if nats else []
+        _announce(cluster, servers, leader, as_json=as_json)
         if open_page:
             open_in_browser(first.url)
         extra = _start_tasks(cluster, first, leader, agent, as_json=as_json)
+        extra += [asyncio.create_task(_report_exit(server)) for server in servers]
         await stopping
     finally:
         for task in (starting, *extra):
@@ -109,14 +122,25 @@ async def _run(
         if agent is not None:
             await agent.stop()
         await cluster.stop()
+        if nats is not None:
+            await asyncio.to_thread(nats.stop)
 
 
-async def _start(cluster: LocalCluster) -> str:
+async def _start(cluster: LocalCluster, nats: NatsServers | None) -> str:
     """Print a progress message, start the nodes, and return the leader. Raises Died or Unavailable."""
     url = url_of(cluster.places[0].listen)
     note(f"starting {len(cluster.places)} nodes, which takes a few seconds; their page will be at {url}")
+    if nats is not None:
+        nats.start()
+        await asyncio.to_thread(nats.wait_ready)
     await cluster.start()
     return await cluster.until_led()
+
+
+async def _report_exit(server: NatsServer) -> None:
+    while server.running:  # noqa: ASYNC110 - another process has no event to wait on
+        await asyncio.sleep(_POLL_S)
+    note(f"shoal: {server.describe_exit()}\nthe nodes continue while two NATS servers run")
 
 
 def _start_tasks(
@@ -190,11 +214,14 @@ async def _restart(cluster: LocalCluster, number: int) -> str:
     return f"{cluster.places[number].node_id} is back"
 
 
-def _announce(cluster: LocalCluster, leader: str, *, as_json: bool) -> None:
+def _announce(cluster: LocalCluster, servers: Sequence[NatsServer], leader: str, *, as_json: bool) -> None:
     nodes = [cluster.nodes[number] for number in sorted(cluster.nodes)]
     if as_json:
-        print_status(json_document({"nodes": [node.fields() for node in nodes]}).decode())
+        nats = {"nats": [server.fields() for server in servers]} if servers else {}
+        print_status(json_document({"nodes": [node.fields() for node in nodes]} | nats).decode())
         return
+    if servers:
+        print_status(f"The log is on the NATS servers {','.join(server.url for server in servers)}")
     for node in nodes:
         print_status(
             f"The node {one_line(node.node_id)} listens at {node.url}, its data is in {node.data_dir}"

@@ -56,6 +56,7 @@ def test_violations_are_reported_with_exit_code_1(history) -> None:
     ("arguments", "advice"),
     [
         (("--nodes", "1", "--faults", "cut"), "cut is a fault between nodes, use --nodes 3"),
+        (("--jetstream", "--network", "namespaces"), "--jetstream works only with --network proxies"),
         (("--faults", "fire"), "'fire' is not one of kill, pause"),
         (("--nodes", "1", "--minutes", "0.1"), "4 kinds of faults need at least"),
         (("--check", "nowhere"), "does not exist"),

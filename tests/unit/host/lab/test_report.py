@@ -40,6 +40,14 @@ def test_operations_are_counted_by_the_fault_that_was_active() -> None:
     assert (report.seed, report.nodes, report.elections) == (7, 3, 2)
 
 
+def test_appends_may_wait_for_the_whole_fault_of_nats_servers() -> None:
+    outage = FaultRecord(
+        "nats-kill-all", "s1 s2 s3", ("nats-kill-all",), 3 * SECOND, 14 * SECOND, 16 * SECOND
+    )
+    assert evaluate([*lines(faults=outage.kinds, acks_s=(1, 2, 15), stays=()), outage]).violations == []
+    assert evaluate([*lines(faults=outage.kinds, acks_s=(1, 2, 17), stays=()), outage]).violations
+
+
 def test_the_longest_gap_may_extend_beyond_the_fault() -> None:
     assert evaluate(lines()).faults[1].longest_gap_ms == 3000
     late = evaluate(lines(acks_s=(1, 2, 4, 12)))

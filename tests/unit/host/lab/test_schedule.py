@@ -9,12 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import ConfigError
-from shoal_host.lab.schedule import BETWEEN_NODES, KINDS, Fault, choose_kinds, plan
+from shoal_host.lab.schedule import BETWEEN_NODES, JETSTREAM_KINDS, KINDS, Fault, choose_kinds, plan
 
 
-@given(st.integers(0, 2**32), st.integers(1, 9), st.floats(30, 900))
-def test_every_kind_is_scheduled_and_nothing_overlaps(seed, nodes, seconds) -> None:
-    kinds = choose_kinds((), nodes)
+@given(st.integers(0, 2**32), st.integers(1, 9), st.floats(30, 900), st.booleans())
+def test_every_kind_is_scheduled_and_nothing_overlaps(seed, nodes, seconds, jetstream) -> None:
+    kinds = choose_kinds((), nodes, jetstream=jetstream)
+    seconds += 6 * jetstream
     episodes = plan(seed, nodes, seconds, kinds)
     assert episodes == plan(seed, nodes, seconds, kinds)
     faults = [fault for episode in episodes for fault in episode.faults]
@@ -46,6 +47,19 @@ def test_the_leader_is_hit_and_others_too() -> None:
     assert targets == {None, 0, 1, 2}
 
 
+def test_one_node_on_jetstream_gets_every_fault() -> None:
+    assert choose_kinds((), 1, jetstream=True) == JETSTREAM_KINDS
+
+
+def test_a_failover_is_demanded_only_while_a_single_nats_server_is_faulty() -> None:
+    episodes = plan(1, 3, 3_600, JETSTREAM_KINDS)
+    demanding = [each.faults for each in episodes if any(fault.until_failover for fault in each.faults)]
+    assert {tuple(fault.kind for fault in faults) for faults in demanding} == {
+        ("nats-kill",),
+        ("nats-pause",),
+    }
+
+
 def test_one_node_has_no_network() -> None:
     assert set(choose_kinds((), 1)) == set(KINDS) - BETWEEN_NODES
     assert choose_kinds((), 3) == KINDS
@@ -53,7 +67,8 @@ def test_one_node_has_no_network() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wanted", "nodes", "advice"), [("fire", 3, "not one of kill, pause"), ("cut", 1, "--nodes 3")]
+    ("wanted", "nodes", "advice"),
+    [("fire", 3, "not one of kill, pause"), ("cut", 1, "--nodes 3"), ("wipe", 3, "needs --jetstream")],
 )
 def test_unknown_or_inapplicable_faults_are_refused(wanted, nodes, advice) -> None:
     with pytest.raises(ConfigError, match=advice):
