@@ -312,6 +312,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "number of NATS servers that store the log; by default 3, or 1 on a server without a cluster",
     ),
     Key(
+        "nats.stream_bytes",
+        whole(2**20, 2**50),
+        "size limit with which the log and the bucket are each created, if the NATS account requires one",
+    ),
+    Key(
         "nats.monitor_urls",
         several(_MONITOR),
         "monitoring ports of all NATS servers, which show whether they sync each write",
@@ -530,8 +535,12 @@ def _check_nats(config: Config) -> None:
     if (nats.cert_file is None) != (nats.key_file is None):
         missing = "nats.cert_file" if nats.cert_file is None else "nats.key_file"
         raise ConfigError(missing, "set both the certificate and its key")
-    if len({url.partition("//")[2].rpartition("@")[0] for url in nats.servers} - {""}) > 1:
-        raise ConfigError("nats.servers", "write the same user and password, or the same token, in each URL")
+    # A comma in a password also ends here. Otherwise the password's first part would be logged as a host.
+    logins = [url.partition("//")[2].rpartition("@")[0] for url in nats.servers]
+    if not set(logins) <= {logins[0], ""}:
+        raise ConfigError(
+            "nats.servers", "write the same password or token in each URL, with %2C for a comma"
+        )
     if nats.replicas == 2:
         raise ConfigError("nats.replicas", "write 3, because with 2 the loss of either server stops the log")
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from shoal.base.address import split_address
 from shoal.errors import ConfigError
@@ -152,12 +154,15 @@ def _to_nats_url(url: str) -> str:
         url,
         re.ASCII | re.IGNORECASE,
     )
-    if parts is None or not url.isascii() or not 0 < int(parts[4] or 4222) < 65_536:
-        raise ValueError(
-            "write URLs such as tls://HOST:4222 or nats://USER:PASSWORD@HOST:4222, separated by commas; "
-            "percent-encode special characters in a password"
-        )
-    return f"{(parts[1] or 'nats').lower()}://{parts[2] or ''}{parts[3]}:{parts[4] or 4222}"
+    if parts is not None:
+        url = f"{(parts[1] or 'nats').lower()}://{parts[2] or ''}{parts[3]}:{parts[4] or 4222}"
+        with suppress(ValueError):  # Its message could repeat a password.
+            if urlsplit(url).port:
+                return url
+    raise ValueError(
+        "write URLs such as tls://HOST:4222 or nats://USER:PASSWORD@HOST:4222, separated by commas; "
+        "percent-encode special characters in a password"
+    )
 
 
 def choice(*choices: str) -> Converter:

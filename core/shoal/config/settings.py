@@ -95,6 +95,7 @@ class NatsConfig(msgspec.Struct, frozen=True):
     key_file: Path | None = None
     domain: str | None = None
     replicas: int | None = None
+    stream_bytes: int | None = None
     monitor_urls: tuple[str, ...] = ()
     system_credentials_file: Path | None = None
     sync_interval: Literal["always"] | None = None

@@ -53,6 +53,9 @@ class CheckingClient(Client):
                 writer.transport.abort()
 
     async def _connect_to_server(self, s: Srv) -> None:
+        task = asyncio.current_task()
+        if task is not None and task.cancelling():
+            raise asyncio.CancelledError  # Python 3.11's `wait_for` can lose it, and nats-py would try for ever.
         self._abort()  # nats-py leaves the socket of a failed handshake open.
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)
@@ -74,6 +77,12 @@ class CheckingClient(Client):
                 await self._prepare_login(info)
             except ConfigError as error:
                 raise Refused(error) from error
+        if announced := info.get("connect_urls"):
+            # nats-py never forgets an address, and in Kubernetes each restart of a server leaves a dead one.
+            pool = self._server_pool
+            pool[:] = [
+                s for s in pool if not s.discovered or s is self._current_server or s.uri.netloc in announced
+            ]
         await super()._process_info(info, initial_connection)
 
     async def _prepare_login(self, greeting: dict[str, Any]) -> None:

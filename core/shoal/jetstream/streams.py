@@ -14,12 +14,16 @@ from shoal.jetstream.requirements import Document, bucket_settings, check_stream
 _NOT_FOUND: Final = 10059
 _NAME_IN_USE: Final = 10058
 _NO_PEERS: Final = 10005
+_NEEDS_LIMIT: Final = 10113
 _NOT_ENABLED: Final = frozenset({10039, 10076})  # for the account, on the server
 _CREATE_ATTEMPTS: Final = 20
 
 
 class StreamState(msgspec.Struct, frozen=True):
-    """What JetStream says about the log. The sequences may be stale. `created` changes if the log is recreated."""
+    """What JetStream says about the log. The sequences may be stale.
+
+    `created` changes if the log is recreated, but some versions of NATS also change it in a restart.
+    """
 
     created: str
     first_seq: int
@@ -88,7 +92,8 @@ async def _info(connection: Connection, name: str, patience_s: float = PATIENCE_
 
 async def _create(connection: Connection, required: Document) -> Document:
     name, replicas = required["name"], _replicas(connection)
-    request = {key: value for key, value in required.items() if value} | {"num_replicas": replicas}
+    request = {key: value for key, value in required.items() if value}
+    request |= {"num_replicas": replicas, "max_bytes": connection.settings.stream_bytes or -1}
     attempts = 0
     while True:
         try:
@@ -98,9 +103,13 @@ async def _create(connection: Connection, required: Document) -> Document:
                 return await _info(connection, name)
             if error.transient:
                 raise
+            if error.err_code == _NEEDS_LIMIT:
+                raise ConfigError("nats.stream_bytes", f"{error}. Set this key") from error
             attempts += 1
             # Servers that have just started may not know each other yet.
             if error.err_code != _NO_PEERS or attempts == _CREATE_ATTEMPTS:
-                advice = f"Check the account's limits, and that {replicas} servers run (nats.replicas)"
+                advice = (
+                    f"Check the account's limits, and that enough servers run for nats.replicas = {replicas}"
+                )
                 raise ConfigError("nats.servers", f"{error}. {advice}") from error
         await asyncio.sleep(0.25)

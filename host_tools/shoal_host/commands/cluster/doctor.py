@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 import msgspec
 
-from shoal.errors import ConfigError, ShoalError
+from shoal.errors import ConfigError, NotFound, ShoalError
 from shoal_host.admin.cluster_client import Asked, ClusterClient, View, open_cluster
 from shoal_host.admin.diagnosis import diagnose
 from shoal_host.arguments.options import Target, target_options
@@ -53,7 +53,7 @@ Examples:
 def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
     """Check address, token, disk, time, discovery, TLS and quorum, and say how to fix what fails.
 
-    To check keys and TLS too, run it on a node with that node's --config or SHOAL_ variables. The exit code
+    To check keys, TLS and NATS too, run it on a node with that node's --config or SHOAL_ variables. The exit code
     is 1 if a check fails, otherwise 0.
 
     With --json it prints one document: {"ok", "steps": [{"step", "result", "what", "do"}]}.
@@ -74,6 +74,8 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
 async def _examine(config: str | None, target: Target) -> list[Row]:
     rows: list[Row] = []
     settings, identity = await asyncio.to_thread(_settings, config, rows)
+    if settings is not None and settings.mode == "jetstream":
+        rows += await _nats(settings)
     async with open_cluster(target) as client:
         for url in client.urls:
             rows += await _check_node(client, url)
@@ -101,7 +103,7 @@ def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIden
     from shoal.discovery.discovery import read_secret
     from shoal.security.identity import load_identity
 
-    if path is None and os.environ.get("SHOAL_MODE") != "cluster":
+    if path is None and os.environ.get("SHOAL_MODE") not in {"cluster", "jetstream"}:
         return None, None
     try:
         settings = read_config({"config": path}, os.environ)
@@ -124,6 +126,29 @@ def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIden
         return settings, None
     rows.append(("keys", "ok", f"certificate of {identity.node_id} in {identity.cluster_id}", ""))
     return settings, identity
+
+
+async def _nats(settings: Config) -> list[Row]:
+    """Check NATS as a starting node does, but create nothing."""
+    try:
+        from shoal.jetstream.connection import connect
+        from shoal.jetstream.durability import check_servers
+        from shoal.jetstream.streams import check_streams
+
+        connection = await connect(settings, "doctor", _PROBE_S)
+        try:
+            await check_streams(connection)
+            warnings = await check_servers(connection)
+        finally:
+            await connection.close()
+    except NotFound as error:
+        return [
+            ("NATS", "warning", str(error), "check cluster_id; the first node to start creates the stream")
+        ]
+    except ShoalError as error:
+        what, _, todo = str(error).partition(". ")
+        return [("NATS", "FAILS", what, todo or "correct that key")]
+    return _problems("NATS", {"problems": warnings}) or [("NATS", "ok", "servers and streams are safe", "")]
 
 
 # -- each node ----------------------------------------------------------------------------------
