@@ -7,14 +7,15 @@ write-ahead logs. That data is spooled to a temporary file, so that a slow recei
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from contextlib import ExitStack, aclosing
 from functools import partial
 from itertools import chain
 from tempfile import SpooledTemporaryFile
-from typing import Any, Final
+from typing import Final
 
 import shoal
+from shoal.base.futures import uninterrupted
 from shoal.errors import InvalidRequest, TooBusy, Unavailable
 from shoal.node.node import Node
 from shoal.raft.history import history_id
@@ -51,7 +52,7 @@ class Backups:
                 async for part in parts:
                     yield part
         finally:
-            await _uninterrupted(self._finish(worker, opened))
+            await uninterrupted(self._finish(worker, opened))
 
     async def _finish(self, worker: Worker, opened: ExitStack) -> None:
         """Close the backup's resources on the worker thread, because that thread may still be reading from them."""
@@ -71,13 +72,13 @@ class Backups:
         cursor = None if before is None else encode_cursor(before.stores)
         # `hold` commits first, so that the events can be read in many small transactions. It then runs `begin` on the
         # writer's thread, so that no store can be dropped while `begin` runs.
-        await _uninterrupted(node.hold(partial(exporter.begin, cursor)))
+        await uninterrupted(node.hold(partial(exporter.begin, cursor)))
         if before is not None:
             _require_continued(exporter.manifest, before)
         yield writer.head(head)
         async for part in self._paced(_next_parts(worker, _framed(writer, exporter.events()))):
             yield part
-        await _uninterrupted(node.hold(exporter.hold))
+        await uninterrupted(node.hold(exporter.hold))
         rest = _spooled(_framed(writer, exporter.rest()), str(node.config.data_dir), self._has_room)
         opened.callback(rest.close)
         async for part in _next_parts(worker, rest):
@@ -97,7 +98,7 @@ class Backups:
     def _head(self, before: Since | None) -> BackupHead:
         """Return the file's header. Raises InvalidRequest if `before` is from another cluster or predates a restore."""
         node = self._node
-        history = history_id(node.driver.core.configuration, node.info()["cluster_id"], 0)
+        history = history_id(node.consensus.configuration, node.info()["cluster_id"], 0)
         made_us = node.dependencies.clock.epoch_ms() * 1_000
         if before is None:
             return BackupHead(shoal.__version__, made_us, history)
@@ -114,16 +115,6 @@ class Backups:
         storage = self._node.config.storage
         free = self._node.dependencies.files.free_bytes(self._node.config.data_dir)
         return free > storage.reserve_bytes + 2 * storage.segment_bytes
-
-
-async def _uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """Await `work`, shielded from cancellation. If the caller is cancelled, raise only after `work` has finished."""
-    task = asyncio.ensure_future(work)
-    try:
-        await asyncio.shield(task)
-    except asyncio.CancelledError:
-        await asyncio.wait({task})
-        raise
 
 
 def _require_continued(manifest: Manifest, before: Since) -> None:

@@ -1,0 +1,332 @@
+"""Keeps the log short. The leader stores copies of its databases in the bucket, and a new node starts from one.
+
+A copy counts only once a record in the log names it. Every step may be interrupted, and two nodes may copy at once:
+
+- Each copy has a new folder, so nothing is ever overwritten.
+- A copy is verified and read back before it is recorded.
+- The log is purged only below the previous copy, so two copies are usable.
+- A node deletes only copies that are older than its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import shutil
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import apsw
+import msgspec
+
+from shoal.base.futures import uninterrupted
+from shoal.config import Config
+from shoal.errors import DiskFull, NoLeader, ShoalError, StorageError, TransferRefused, Unavailable
+from shoal.jetstream.connection import Connection
+from shoal.jetstream.objects import Objects, Stored, next_message
+from shoal.jetstream.records import decode
+from shoal.jetstream.streams import StreamState
+from shoal.model.machine.feature_levels import understood
+from shoal.node.node import Node
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.files import make_directory
+from shoal.storage.disk.free_space import Reserve, is_disk_full
+from shoal.storage.disk.generation import current_generation, next_generation, places_of
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.recovery import Lock, recover
+from shoal.storage.transfer.chunk_format import TransferState
+from shoal.storage.transfer.file_copy import FileCopy, file_names
+from shoal.storage.transfer.install import Install, complete, empty, write_intent
+
+POLL_S: Final = 5.0
+RETRY_S: Final = 30.0
+PAUSE_FACTOR: Final = 4
+"""After a copy, the leader pauses this many times as long as the copy took."""
+_FOLDER: Final = re.compile(r"([0-9]+)-[0-9a-f]{16}")
+
+_log = logging.getLogger("shoal.jetstream")
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """The record of a copy in the log. `files` has the order of `file_names`."""
+
+    folder: str
+    state: TransferState
+    files: tuple[Stored, ...]
+
+    @property
+    def index(self) -> int:
+        """The last log entry that the copy includes."""
+        return self.state.index
+
+    @property
+    def size(self) -> int:
+        """The size of all files, in bytes."""
+        return sum(file.size for file in self.files)
+
+
+async def recorded_copies(connection: Connection) -> list[Copy]:
+    """Return the copies that the log names, the latest first. Raises Unavailable, StorageError."""
+    names, sequence, copies = connection.names, 0, []
+    while found := await next_message(connection, names.stream, f"{names.log}.copy", sequence + 1):
+        sequence, record = found[0], decode(found[1])
+        try:
+            if record is not None:
+                copies.append(msgspec.json.decode(record.data, type=Copy))
+        except msgspec.MsgspecError as error:
+            raise StorageError(
+                f"message {sequence} of the stream {names.stream} is not the record of a copy ({error}): "
+                "install the release that wrote it"
+            ) from error
+    return sorted(copies, key=lambda copy: copy.index, reverse=True)
+
+
+async def upload(
+    objects: Objects,
+    directory: Path,
+    state: TransferState,
+    entropy: Callable[[int], bytes],
+    progress: Callable[[int], None] = lambda _size: None,
+) -> Copy:
+    """Upload the database files in `directory` to a new folder, and read them back. Raises as `Objects.put` does."""
+    folder = f"{state.index}-{entropy(8).hex()}"
+    files = [await objects.put(folder, directory / name, progress) for name in file_names(state)]
+    return Copy(folder, state, tuple(files))
+
+
+def is_obsolete(folder: str, kept: Sequence[Copy], through: int) -> bool:
+    """Whether `folder` holds a copy that is not `kept`, and that includes no entry after `through`."""
+    found = _FOLDER.fullmatch(folder)
+    return found is not None and int(found[1]) <= through and all(copy.folder != folder for copy in kept)
+
+
+def is_due(grown_bytes: int, copy_bytes: int, after_bytes: int, *, idle: bool) -> bool:
+    """Whether the log has grown enough since the latest copy, whose size is `copy_bytes`, to make another.
+
+    Large databases are copied less often. An idle cluster copies sooner, so that a new node has little to replay.
+    """
+    return grown_bytes * (16 if idle else 1) >= max(after_bytes, copy_bytes // 8)
+
+
+@asynccontextmanager
+async def copy_thread(dependencies: Dependencies) -> AsyncIterator[Worker]:
+    """Yield a worker with one thread. At the end, wait for its queued jobs."""
+    worker = dependencies.workers("copy", 1)
+    try:
+        yield worker
+    finally:
+        await run_job(worker, worker.close)
+
+
+class Copies:
+    """Makes copies while this node is the leader. `record` appends a copy's record to the log."""
+
+    def __init__(
+        self, node: Node, connection: Connection, record: Callable[[bytes], Awaitable[object]]
+    ) -> None:
+        self._node = node
+        self._connection = connection
+        self._record = record
+        self._directory = node.config.data_dir / "copy"
+        self._making = asyncio.Lock()
+        self._polled_index = -1
+        self.problems: list[str] = []
+        """Why the last attempt failed, for the node's health."""
+
+    async def run(self) -> None:
+        """Make a copy whenever one is due, until cancelled. Cancel and await this before closing the node."""
+        loop = asyncio.get_running_loop()
+        async with self._making:
+            await run_job(self._node.helper, self._clear)  # a killed node leaves its temporary copy behind
+        while True:
+            await asyncio.sleep(POLL_S)
+            began = loop.time()
+            try:
+                if self._node.leads:
+                    await self.poll()
+                self.problems = []
+            except NoLeader:
+                self.problems = []  # the next leader makes the copy
+            except (ShoalError, OSError, apsw.Error) as error:
+                self.problems = [f"the log keeps growing, because copying the databases failed: {error}"]
+                _log.warning("%s", self.problems[0])
+            await asyncio.sleep(max(PAUSE_FACTOR * (loop.time() - began), RETRY_S if self.problems else 0))
+
+    async def poll(self) -> None:
+        """Make a copy if one is due or the latest is gone. Otherwise finish an interrupted purge. Raises as `make`."""
+        node, connection = self._node, self._connection
+        objects, index = Objects(connection, node.helper), node.consensus.commit_index
+        idle, self._polled_index = index == self._polled_index, index
+        copies = await recorded_copies(connection)
+        log = (await connection.api(f"STREAM.INFO.{connection.names.stream}"))["state"]
+        copied, size = (copies[0].index, copies[0].size) if copies else (0, 0)
+        grown = (
+            log["bytes"] * (index - copied - 1) // max(log["messages"], 1)
+        )  # the record itself does not count
+        if is_due(grown, size, node.config.nats.copy_after_bytes, idle=idle):
+            await self.make()
+        elif copies and not all([await objects.has(file) for file in copies[0].files]):
+            _log.warning("the copy %s was deleted from the bucket: making a new one", copies[0].folder)
+            await self.make()
+        elif copies[1:] and log["first_seq"] < copies[1].index:
+            await self._keep_only(copies[:2], objects)
+
+    async def make(self) -> Copy:
+        """Make and record a copy, and then remove the entries and copies that are no longer needed.
+
+        Raises NoLeader, Unavailable, DiskFull, DatabaseCorrupt or TransferRefused. The recorded copies stay usable.
+        """
+        node = self._node
+        async with self._making, copy_thread(node.dependencies) as worker:
+            objects, files = Objects(self._connection, worker), FileCopy(node.engine)
+            try:
+                await self._write(files, worker)
+                kept = (await recorded_copies(self._connection))[:2]
+                # Interrupted uploads are removed first, because they may have filled the bucket.
+                await objects.delete(partial(is_obsolete, kept=kept, through=files.state.index))
+                copy = await upload(objects, self._directory, files.state, node.dependencies.entropy)
+            finally:
+                files.stopping = True
+                worker.submit(files.close)
+                worker.submit(self._clear)
+            await self._record(msgspec.json.encode(copy))
+            _log.info("stored a copy of the databases as of entry %d (%d bytes)", copy.index, copy.size)
+            await self._keep_only([copy, *kept[:1]], objects)
+        return copy
+
+    async def _write(self, files: FileCopy, worker: Worker) -> None:
+        await run_job(worker, self._clear)
+        await run_job(worker, partial(self._directory.mkdir, 0o700))
+        await uninterrupted(self._node.hold(files.pin))
+        # A later leader's copies include its claim, so they are newer than a state that was pinned while leading.
+        if not self._node.leads:
+            raise NoLeader("only the leader makes copies of the databases")
+        await run_job(worker, partial(files.write, self._directory, self._spare_bytes))
+
+    async def _keep_only(self, copies: Sequence[Copy], objects: Objects) -> None:
+        """Remove the entries and objects that the latest copy and the previous one, if any, do not need."""
+        await objects.delete(partial(is_obsolete, kept=copies, through=copies[0].index))
+        if copies[1:]:
+            await self.purge_below(min(copy.index for copy in copies))
+
+    async def purge_below(self, index: int) -> None:
+        """Remove the entries below `index` from the log. Raises Unavailable if this node has not applied that entry."""
+        # NATS would accept a number beyond the end of the log, delete everything, and skip the numbers in between.
+        if not 0 < index <= self._node.engine.applied_index:
+            raise Unavailable(
+                f"the log cannot be purged below entry {index}, which this node has not applied"
+            )
+        await self._connection.api(f"STREAM.PURGE.{self._connection.names.stream}", {"seq": index})
+
+    def _spare_bytes(self) -> int:
+        storage = self._node.config.storage
+        free = self._node.dependencies.files.free_bytes(self._directory)
+        return free - storage.reserve_bytes - 2 * storage.segment_bytes
+
+    def _clear(self) -> None:
+        shutil.rmtree(self._directory, ignore_errors=True)  # if this fails, the next `mkdir` reports it
+
+
+async def prepare(
+    config: Config, dependencies: Dependencies, connection: Connection, log: StreamState
+) -> None:
+    """Install the latest usable copy if the node's cache is empty, or if the log has lost the cache's next entry.
+
+    The node must be closed. Raises Unavailable (try again), DiskFull, and the errors of `Node.open`.
+    """
+    copies = [copy for copy in await recorded_copies(connection) if copy.index + 1 >= log.first_seq]
+    if not copies and log.first_seq <= 1:
+        return
+    async with copy_thread(dependencies) as worker:
+        cache = _Cache(config, dependencies)
+        try:
+            last_index = await run_job(worker, cache.open)
+            purged = last_index + 1 < log.first_seq
+            if last_index and not purged:
+                return
+            why = "the log names no copy; if `shoal restore` was interrupted, run it again"
+            for copy in copies[:2]:
+                _log.info("downloading the databases as of entry %d (%d bytes)", copy.index, copy.size)
+                try:
+                    await cache.fill(copy, Objects(connection, worker), worker)
+                except TransferRefused as error:
+                    why = error.detail
+                    _log.warning("the copy %s cannot be used: %s", copy.folder, why)
+                else:
+                    return
+            if purged:
+                raise Unavailable(
+                    f"this node needs a copy of the databases, because the log begins at entry {log.first_seq}, "
+                    f"but {why}"
+                )
+        finally:
+            worker.submit(cache.close)
+
+
+class _Cache:
+    """The data directory of a closed node. Its databases stay unchanged until a complete copy replaces them."""
+
+    def __init__(self, config: Config, dependencies: Dependencies) -> None:
+        self._config = config
+        self._dependencies = dependencies
+        self._files = dependencies.files
+        self._places = places_of(config)
+        self._opened = ExitStack()
+        self.close = self._opened.close
+
+    def open(self) -> int:
+        """Lock and recover the directory, and return the index of its last entry."""
+        config, places = self._config, self._places
+        for directory in (config.data_dir, *(other.parent for other in places.other_directories)):
+            self._opened.callback(Lock(directory, self._files).close)
+        reserve = Reserve(self._files, config.data_dir, config.storage.reserve_bytes)
+        opened = recover(config, self._dependencies, places, reserve)
+        self._opened.callback(opened.journal.close)
+        opened.engine.close()
+        self._journal, self._old_stores = opened.journal, sorted(opened.engine.created.items())
+        self._current = current_generation(self._files, places)
+        self._next = next_generation(self._current)
+        for note in opened.notes:
+            _log.warning("%s", note)
+        return opened.journal.last_index
+
+    async def fill(self, copy: Copy, objects: Objects, worker: Worker) -> None:
+        """Download the copy beside the present databases, and then switch to it."""
+        understood(copy.state.configuration.feature_level)
+        files, places = self._files, self._places
+        directories = [places.of_store(self._next, store.name) for store in copy.state.stores]
+        directories.append(places.directory(self._next))
+        try:
+            await run_job(worker, self._discard_next)
+            for directory, name, stored in zip(directories, file_names(copy.state), copy.files, strict=True):
+                await run_job(worker, partial(make_directory, files, directory))
+                fd = await run_job(worker, partial(files.create, directory / name))
+                try:
+                    await objects.get(stored, partial(files.write, fd))
+                    await run_job(worker, partial(files.sync_data, fd))
+                finally:
+                    worker.submit(partial(files.close, fd))
+                await run_job(worker, partial(files.sync_dir, directory))
+        except (OSError, TransferRefused) as error:
+            await run_job(worker, self._discard_next)
+            if is_disk_full(error):
+                raise DiskFull(
+                    f"{self._config.data_dir} has no space for a copy of the databases, which needs "
+                    f"{copy.size:,} bytes: free some space, then start again"
+                ) from error
+            raise
+        await run_job(worker, partial(self._install, copy.state))
+
+    def _discard_next(self) -> None:
+        for directory in (self._places.directory(self._next), *self._places.others(self._next)):
+            empty(self._files, directory)
+
+    def _install(self, state: TransferState) -> None:
+        at = (state.index, state.term, state.configuration, state.configuration_index)
+        install = Install(*at, self._next, self._current, self._old_stores)
+        write_intent(self._files, self._places, install)
+        complete(self._files, self._places, self._journal, install)

@@ -1,0 +1,193 @@
+"""Stores files in the cluster's bucket, in the standard format of the NATS object store.
+
+nats-py's own object store waits for each chunk when it writes. It reads through a consumer, and waits for ever if the
+object is deleted meanwhile. This module sends several chunks at once, and reads by direct get.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from base64 import b64decode, urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from hashlib import sha256
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import nats.errors
+
+from shoal.errors import DiskFull, TransferRefused, Unavailable
+from shoal.jetstream.connection import ApiError, Connection
+from shoal.storage.disk.workers import Submits, run_job
+
+CHUNK_BYTES: Final = 128 * 1024
+WINDOW_CHUNKS: Final = 16
+"""The number of chunks in flight. It is small, because heartbeats and appends wait behind them on the connection."""
+PUBLISH_TIMEOUT_S: Final = 15.0
+DIRECT_GET_TIMEOUT_S: Final = 1.0
+_NO_MESSAGE: Final = 10037
+_FULL: Final = (10047, 10077)
+
+
+class Stored(msgspec.Struct, frozen=True):
+    """An object: its name, the token in the subject of its chunks, its size, and its SHA-256 digest."""
+
+    name: str
+    nuid: str
+    size: int
+    digest: bytes
+
+
+class Objects:
+    """The bucket. Files are read and hashed on `worker`, which must have one thread. Methods raise Unavailable."""
+
+    def __init__(self, connection: Connection, worker: Submits) -> None:
+        self._connection = connection
+        self._worker = worker
+        self._names = connection.names
+
+    async def put(self, folder: str, path: Path, progress: Callable[[int], None]) -> Stored:
+        """Upload a file as `folder/FILE`, which must be a new name, and read it back.
+
+        Raises DiskFull if the bucket is full, and TransferRefused if the object differs from the file.
+        """
+        name = f"{folder}/{path.name}"
+        nuid = f"{folder}_{sha256(name.encode()).hexdigest()[:16]}"
+        chunk_bytes = min(CHUNK_BYTES, self._connection.client.max_payload)
+        digest, size, subject = sha256(), 0, f"{self._names.objects}.C.{nuid}"
+
+        def read() -> bytes:
+            with path.open("rb") as file:
+                file.seek(size)
+                data = file.read(chunk_bytes * WINDOW_CHUNKS)
+            digest.update(data)
+            return data
+
+        while data := await run_job(self._worker, read):
+            chunks = (data[at : at + chunk_bytes] for at in range(0, len(data), chunk_bytes))
+            sending = (publish(self._connection, subject, chunk) for chunk in chunks)
+            for outcome in await asyncio.gather(*sending, return_exceptions=True):
+                if outcome is not None:
+                    raise outcome
+            size += len(data)
+            progress(len(data))
+        stored = Stored(name, nuid, size, digest.digest())
+        description = {
+            "name": name,
+            "bucket": self._names.bucket,
+            "nuid": nuid,
+            "size": size,
+            "chunks": -(-size // chunk_bytes),
+            "digest": f"SHA-256={urlsafe_b64encode(stored.digest).decode()}",
+            "options": {"max_chunk_size": chunk_bytes},
+        }
+        subject = f"{self._names.objects}.M.{urlsafe_b64encode(name.encode()).decode()}"
+        await publish(self._connection, subject, msgspec.json.encode(description), {"Nats-Rollup": "sub"})
+        await self.get(stored, lambda _data, _offset: None)
+        return stored
+
+    async def has(self, stored: Stored) -> bool:
+        """Return whether the object still has chunks. Their content is not checked."""
+        request = {"subjects_filter": f"{self._names.objects}.C.{stored.nuid}"}
+        info = await self._connection.api(f"STREAM.INFO.{self._names.bucket_stream}", request)
+        return bool(info["state"].get("subjects"))
+
+    async def get(self, stored: Stored, write: Callable[[bytes, int], None]) -> None:
+        """Download an object. `write` runs on the worker, and receives each piece with its offset.
+
+        Raises TransferRefused if the object is missing or damaged. The written data is then worthless.
+        """
+        digest, size, sequence = sha256(), 0, 0
+        subject = f"{self._names.objects}.C.{stored.nuid}"
+
+        def take(data: bytes, offset: int) -> None:
+            digest.update(data)
+            write(data, offset)
+
+        while size < stored.size:
+            chunks = await self._from_a_replica(subject, sequence + 1)
+            if not chunks:  # a replica may lag or be down, so only the leader can say that a chunk is missing
+                found = await next_message(self._connection, self._names.bucket_stream, subject, sequence + 1)
+                if found is None:
+                    raise TransferRefused(f"the object {stored.name} is missing or incomplete")
+                chunks = [found]
+            sequence, data = chunks[-1][0], b"".join(chunk for _, chunk in chunks)
+            await run_job(self._worker, partial(take, data, size))
+            size += len(data)
+        if digest.digest() != stored.digest:
+            raise TransferRefused(f"the object {stored.name} does not match its digest")
+
+    async def _from_a_replica(self, subject: str, first: int) -> list[tuple[int, bytes]]:
+        """Return the next chunks with their sequences: as many as arrive in time, and perhaps none."""
+        client, chunks = self._connection.client, list[tuple[int, bytes]]()
+        request = msgspec.json.encode({"seq": first, "next_by_subj": subject, "batch": WINDOW_CHUNKS})
+        with suppress(
+            nats.errors.Error
+        ):  # the caller then asks the leader, and that call reports the problem
+            inbox = await client.subscribe(client.new_inbox())
+            try:
+                api = f"{self._names.api}.DIRECT.GET.{self._names.bucket_stream}"
+                await client.publish(api, request, reply=inbox.subject)
+                while len(chunks) < WINDOW_CHUNKS:
+                    message = await inbox.next_msg(DIRECT_GET_TIMEOUT_S)
+                    sequence = int((message.headers or {}).get("Nats-Sequence", 0))
+                    if sequence < first:  # a status message has no sequence, and ends the batch
+                        break
+                    chunks.append((sequence, message.data))
+                    first = sequence + 1
+            finally:
+                await inbox.unsubscribe()
+        return chunks
+
+    async def delete(self, unwanted: Callable[[str], bool]) -> None:
+        """Delete the objects, complete or not, whose folder is `unwanted`."""
+        api, stream = self._connection.api, self._names.bucket_stream
+        info = await api(f"STREAM.INFO.{stream}", {"subjects_filter": f"{self._names.objects}.>"})
+        # Descriptions go first, so that no listed object lacks its chunks.
+        for subject in sorted(info["state"].get("subjects") or (), reverse=True):
+            if unwanted(_folder_of(subject)):
+                await api(f"STREAM.PURGE.{stream}", {"filter": subject})
+
+
+def _folder_of(subject: str) -> str:
+    """Return the folder of the object that a subject of the bucket belongs to."""
+    kind, token = subject.split(".")[-2:]
+    if kind == "C":
+        return token.partition("_")[0]
+    try:
+        return urlsafe_b64decode(token).decode().partition("/")[0]
+    except ValueError:  # another program wrote this message
+        return ""
+
+
+async def next_message(
+    connection: Connection, stream: str, subject: str, first: int
+) -> tuple[int, bytes] | None:
+    """Ask the stream's leader for the first message on `subject` from sequence `first` on, with its sequence."""
+    try:
+        found = await connection.api(f"STREAM.MSG.GET.{stream}", {"seq": first, "next_by_subj": subject})
+    except ApiError as error:
+        if error.err_code == _NO_MESSAGE:
+            return None
+        raise
+    return found["message"]["seq"], b64decode(found["message"].get("data", ""))
+
+
+async def publish(
+    connection: Connection, subject: str, data: bytes, headers: dict[str, str] | None = None
+) -> None:
+    """Store one message, without a retry. Raises DiskFull, or Unavailable if the message may not be stored."""
+    try:
+        response = await connection.client.request(subject, data, PUBLISH_TIMEOUT_S, headers=headers)
+    except nats.errors.Error as error:
+        raise Unavailable(
+            f"NATS did not acknowledge a message on {subject}: {connection.problem or error}"
+        ) from error
+    refusal = msgspec.json.decode(response.data).get("error")
+    if refusal is not None:
+        why = f"NATS refused a message on {subject}: {refusal.get('description')}"
+        if refusal.get("err_code") in _FULL:
+            raise DiskFull(f"{why}; give JetStream more storage")
+        raise Unavailable(why)

@@ -1,0 +1,137 @@
+"""Fills an empty log from backup files, for `shoal restore --nats`.
+
+The backup becomes the log's first copy. The log then continues after the backup's last entry, because the databases
+refer to entries by their index. Nothing counts until the copy is recorded, so an interrupted restore can be run again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from msgspec import json, structs
+
+from shoal.config import Config
+from shoal.errors import ConfigError, ShuttingDown, Unavailable
+from shoal.jetstream.connection import Connection, connect
+from shoal.jetstream.copies import Copy, copy_thread, is_obsolete, recorded_copies, upload
+from shoal.jetstream.durability import ServerChecks
+from shoal.jetstream.objects import Objects, next_message, publish
+from shoal.jetstream.records import Record, RecordKind, encode, headers
+from shoal.jetstream.streams import ensure_streams, stream_state
+from shoal.node.restore import explaining, import_backups, require_restorable
+from shoal.raft.entries import encode_configuration
+from shoal.raft.history import MARK_BYTES, with_new_history
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.generation import FIRST_GENERATION, Places
+from shoal.storage.disk.workers import run_job
+from shoal.storage.engine.engine import CATALOG
+from shoal.storage.recovery import new_identity
+from shoal.storage.transfer.backup_file import BackupFile
+from shoal.storage.transfer.chunk_format import TransferState
+from shoal.storage.transfer.file_copy import file_names, remove_identity
+
+
+async def restore_log(
+    backups: Sequence[BackupFile], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
+) -> Sequence[str]:
+    """Fill the log that `config` names, and return the warnings about the servers.
+
+    `progress` is called, on any thread, with the size of each piece that is read or uploaded. Raises ConfigError if
+    the log is not empty, InvalidRequest if the files do not form a chain, Unavailable, DiskFull and StorageError.
+    """
+    connection = await connect(config, "restore")
+    try:
+        await ensure_streams(connection)
+        checks = ServerChecks(connection)
+        await checks.start()
+        await _require_empty(connection, backups[-1].foot.index)
+        copy = await _store(backups, connection, dependencies, progress)
+        await _begin_log(connection, copy, dependencies.entropy)
+        return checks.warnings
+    finally:
+        await connection.close()
+
+
+async def _require_empty(connection: Connection, index: int) -> None:
+    """Raise ConfigError unless the log is new, or a restore up to entry `index` was interrupted."""
+    names, log = connection.names, await stream_state(connection)
+    # The state may be stale, so the stream's leader is also asked for any message.
+    if log.last_seq in {0, index} and not await next_message(connection, names.stream, f"{names.log}.*", 1):
+        return
+    raise ConfigError(
+        "cluster_id",
+        f"the log of cluster {names.cluster_id} is not empty: choose another --cluster-id, or stop its nodes and "
+        f"delete the streams {names.stream} and {names.bucket_stream} in NATS, with all their events",
+    )
+
+
+async def _store(
+    backups: Sequence[BackupFile],
+    connection: Connection,
+    dependencies: Dependencies,
+    progress: Callable[[int], None],
+) -> Copy:
+    """Build the databases in a temporary directory, and upload them."""
+    ended = False
+
+    def advance(size: int) -> None:
+        if ended:  # Ctrl-C cancels the coroutine, but not the thread
+            raise ShuttingDown("the restore was interrupted")
+        progress(size)
+
+    async with copy_thread(dependencies) as worker:
+        temporary = await run_job(worker, partial(TemporaryDirectory, prefix="shoal-restore-"))
+        try:
+            places, objects = Places(Path(temporary.name)), Objects(connection, worker)
+            state = await run_job(
+                worker, partial(_build, backups, places, connection.config, dependencies, advance)
+            )
+            await _require_empty(connection, state.index)
+            await objects.delete(
+                partial(is_obsolete, kept=(), through=state.index)
+            )  # from interrupted restores
+            return await upload(
+                objects, places.directory(FIRST_GENERATION), state, dependencies.entropy, progress
+            )
+        finally:
+            ended = True
+            worker.submit(temporary.cleanup)
+
+
+def _build(
+    backups: Sequence[BackupFile],
+    places: Places,
+    config: Config,
+    dependencies: Dependencies,
+    progress: Callable[[int], None],
+) -> TransferState:
+    """Import the backups, and give the databases a new history."""
+    require_restorable(backups)
+    dependencies.files.mkdir(places.root)
+    with explaining(places.data_dir.parent, dependencies.files):
+        state = import_backups(
+            backups, places, new_identity(config, dependencies.entropy), dependencies, progress
+        )
+    configuration = with_new_history(state.configuration, dependencies.entropy(MARK_BYTES))
+    meta = {"configuration": encode_configuration(configuration), "configuration_index": state.index}
+    for name in file_names(state):
+        remove_identity(places.directory(FIRST_GENERATION) / name, meta if name == CATALOG else None)
+    return structs.replace(state, configuration=configuration, configuration_index=state.index)
+
+
+async def _begin_log(connection: Connection, copy: Copy, entropy: Callable[[int], bytes]) -> None:
+    """Move the numbering of the empty log past the copy's last entry, and record the copy."""
+    names = connection.names
+    await _require_empty(connection, copy.index)  # a node may have started during the upload
+    await connection.api(f"STREAM.PURGE.{names.stream}", {"seq": copy.index + 1})
+    record_id = int.from_bytes(entropy(7)) + 2  # the ids 0 and 1 have special meanings
+    body = encode(Record(RecordKind.COPY, copy.state.term, record_id, data=json.encode(copy)))
+    try:
+        await publish(connection, f"{names.log}.copy", body, headers(names.stream, copy.index))
+    except Unavailable:
+        if copy not in await recorded_copies(connection):  # only the acknowledgement may have been lost
+            await _require_empty(connection, copy.index)
+            raise
