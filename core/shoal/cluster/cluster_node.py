@@ -88,7 +88,7 @@ class ClusterNode:
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
         """Creates the HTTP protocol for requests that other members forward."""
         self._copies = CatchUp(node, self._driver.send_bulk, self.must_reopen.set)
-        self._tokens = TokenSync(node, self._driver.send_bulk)
+        self._tokens = TokenSync(node, lambda: self._driver.core.log.committed_configuration)
         self.hints: Callable[[], Sequence[str]] = lambda: config.seeds
         self.on_member: Callable[[str, Sequence[str]], None] = lambda _node_id, _addresses: None
         """Called with a member's node id and the addresses at which that member was reached."""

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -19,6 +19,7 @@ from shoal.errors import ShoalError, Timeout, TooBusy
 from shoal.model.machine.commands import ChangeTokens
 from shoal.model.machine.shared_tokens import SHARED_SINCE, SharedTokens, fitting, merge
 from shoal.node.node import Node
+from shoal.raft.log import Configuration
 from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.security.tokens import Shared, Token, TokenFile
 
@@ -48,15 +49,14 @@ class TokensReport(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=Fals
 
 TokenMessage = TokensAt | TokensReport
 
-Send = Callable[[str, Any], bool]
-
 
 class TokenSync:
-    """Synchronises this node's tokens. `send` sends a message to a member, and returns False on failure."""
+    """Synchronises this node's tokens. `committed` returns the cluster's committed configuration."""
 
-    def __init__(self, node: Node, send: Send) -> None:
+    def __init__(self, node: Node, committed: Callable[[], Configuration]) -> None:
         self._node = node
-        self._send = send
+        self._committed = committed
+        self._send = node.consensus.send_bulk
         self._file = TokenFile(node.config.data_dir)
         self._record: TokenRecord | None = None
         self._from_leader = SharedTokens()
@@ -64,6 +64,15 @@ class TokenSync:
         self._sent: dict[str, TokensAt] = {}
         self._woken = asyncio.Event()
         self._last_error = ""
+        self.is_current = False
+        """Whether `tokens.json` has been merged with the log since this node started."""
+        self.behind: Callable[[int], tuple[str, ...]] = self._behind
+        """Returns the nodes whose token file does not yet reflect a log entry."""
+
+    @property
+    def index(self) -> int:
+        """The log entry up to which `tokens.json` is up to date."""
+        return 0 if self._record is None else self._record.index
 
     # -- messages --------------------------------------------------------------------------------
 
@@ -81,11 +90,16 @@ class TokenSync:
 
     # -- this node's file -----------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Synchronise the tokens until cancelled. A persistent error is logged only once."""
+    async def run(self, *, catch_up: bool = False) -> None:
+        """Synchronise the tokens until cancelled. A persistent error is logged only once.
+
+        With `catch_up`, the first merge waits until this node has applied everything that the cluster has committed.
+        """
         while True:
             self._woken.clear()
             try:
+                if catch_up and not self.is_current:
+                    await self._catch_up()
                 await self._synchronise()
                 self._last_error = ""
             except (ShoalError, TimeoutError) as error:
@@ -103,13 +117,13 @@ class TokenSync:
     async def _synchronise(self) -> None:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
-        level = self._node.driver.core.log.committed_configuration.feature_level
+        level = self._committed().feature_level
         # While the log is replayed at startup, `level` may be too low, so also check `_record.shared`.
         if level < SHARED_SINCE and not self._record.shared:
             await self._share(_remember)
             return
         shared = await self._agreed(self._record.index)
-        waits_for, found = self._behind(shared.index), None
+        waits_for, found = self.behind(shared.index), None
         # Skip the merge if the cluster's tokens are older than this node's `tokens.json`. That happens while the log is
         # still being replayed, or until the leader has sent the tokens.
         if shared.index >= self._record.index:
@@ -120,7 +134,7 @@ class TokenSync:
 
     def _load(self) -> TokenRecord:
         """Load this node's `TokenRecord`, or create one if the data directory has none. Blocks. Raises ConfigError."""
-        incarnation, data_dir = self._node.driver.own.incarnation.hex(), self._node.config.data_dir
+        incarnation, data_dir = self._node.consensus.own.incarnation.hex(), self._node.config.data_dir
         record = load_record(data_dir)
         if record is None or record.incarnation != incarnation:
             record = TokenRecord(incarnation=incarnation)
@@ -129,12 +143,12 @@ class TokenSync:
 
     async def _share(self, step: Callable[[Sequence[Token] | None, TokenRecord], Shared]) -> Shared:
         found = await asyncio.to_thread(self._file.share, step)
-        self._record = found.record
+        self._record, self.is_current = found.record, True
         return found
 
     @property
     def _stateless(self) -> bool:
-        return self._node.driver.core.stateless
+        return self._node.journal_only.stateless
 
     async def _agreed(self, index: int) -> SharedTokens:
         """Return the cluster's tokens. Raises NoLeader, Timeout.
@@ -144,13 +158,15 @@ class TokenSync:
         """
         if self._stateless:
             return self._from_leader
-        if self._node.shared_tokens.index <= index:
-            return self._node.shared_tokens
+        if self._node.shared_tokens.index > index:
+            await self._catch_up()
+        return self._node.shared_tokens
+
+    async def _catch_up(self) -> None:
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             applied = await self._node.leadership.read_index(confirmed=True)
             await self._node.sequencer.wait_applied(applied, round(RESPONSE_TIMEOUT_S * 1_000))
             await self._node.hold()
-        return self._node.shared_tokens
 
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
         """Propose the token changes that were made in this node's file. Raises ShoalError."""
@@ -174,9 +190,8 @@ class TokenSync:
     # -- the other nodes ------------------------------------------------------------------------
 
     def _others_ids(self) -> list[str]:
-        own = self._node.driver.own.node_id
-        members = self._node.driver.core.log.committed_configuration.members
-        return [member.node_id for member in members if member.node_id != own]
+        own = self._node.consensus.own.node_id
+        return [member.node_id for member in self._committed().members if member.node_id != own]
 
     def _behind(self, index: int) -> tuple[str, ...]:
         """Return the members that have not yet announced that their token file reflects entry `index`."""

@@ -60,7 +60,7 @@ class Responder:
                 # Unavailable is normal while the cluster has no leader. The devices loaded earlier then stay in use.
                 with suppress(Unavailable):
                     await self._follow_registry()
-                    if self._config.mode != "cluster":
+                    if self._config.mode == "single":
                         pause_s = JOIN_S if self._devices else None
                 with suppress(TimeoutError):
                     async with asyncio.timeout(pause_s):

@@ -85,8 +85,8 @@ class Health(msgspec.Struct, frozen=True):
     """The health of the board. `level` is the worst rating among memory, disk and temperatures.
 
     `conflict` describes a node identity conflict, as in `GET /v1/cluster`. `problems` lists what the board's firmware
-    reports, why archives cannot be written, and on the leader the failing connectors. With a conflict or a problem,
-    `level` is at least `elevated`.
+    reports, trouble with NATS, why archives cannot be written, and on the leader the failing connectors. With a
+    conflict or a problem, `level` is at least `elevated`.
     """
 
     level: Level

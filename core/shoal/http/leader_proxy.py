@@ -1,7 +1,8 @@
 """Forwards requests that only the leader can handle, and copies the leader's response to the client.
 
-Requests go to the leader's peer port, which accepts only members of the cluster (mutual TLS). The forwarding node
-checks the client's token and sends the token's stream patterns along. A forwarded request is never forwarded again.
+Requests use a connection that only nodes of the cluster can open: the leader's peer port (mutual TLS), or a tunnel
+through NATS. The forwarding node checks the client's token and sends the token's stream patterns along. A forwarded
+request is never forwarded again.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 import logging
 import socket
 import ssl
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any, Final, Protocol, cast
 from weakref import WeakSet
 
@@ -44,6 +45,8 @@ _FROM_LEADER: Final = (
     *("Cache-Control", "Vary", "X-Accel-Buffering", HISTORY, "Shoal-Position", "Shoal-Node", "Shoal-Role"),
 )
 
+Responding = AbstractAsyncContextManager[aiohttp.ClientResponse]
+
 _log = logging.getLogger(__name__)
 
 
@@ -54,10 +57,24 @@ class Leader(Protocol):
         """Return the leader's node id and peer address. Raises NoLeader if there is none, or it is this node."""
 
     def address_of(self, node_id: str) -> str | None:
-        """Return the HOST:PORT of a member's peer port, or None if the member cannot be reached."""
+        """Return the peer address of a member, or None if the member cannot be reached."""
 
     async def until_other(self, node_id: str) -> None:
         """Wait until the node `node_id` is not the leader any more."""
+
+
+class Sessions(Protocol):
+    """The HTTP connections to the other members."""
+
+    def request(self, node_id: str, address: str, method: str, target: str, **options: Any) -> Responding:
+        """Send a request to the member `node_id` at `address`. `options` are those of aiohttp."""
+
+    async def close(self) -> None:
+        """Close the connections."""
+
+
+class Certificates(Protocol):
+    """The certificates of the members."""
 
     def http_context(self) -> ssl.SSLContext:
         """The TLS context with the certificate of this member."""
@@ -69,11 +86,11 @@ class Leader(Protocol):
 class _Connector(aiohttp.TCPConnector):
     """Connects only to the member `node_id`. Any other node is refused, even if its certificate is validly signed."""
 
-    def __init__(self, leader: Leader, node_id: str) -> None:
+    def __init__(self, certificates: Certificates, node_id: str) -> None:
         # The pool is unlimited, since http.max_connections already limits the clients. Long-polling pulls could exhaust
         # a limited pool and block acknowledgements.
         super().__init__(limit=0)
-        self._leader = leader
+        self._certificates = certificates
         self._node_id = node_id
         self._verified: WeakSet[Any] = WeakSet()
 
@@ -88,7 +105,7 @@ class _Connector(aiohttp.TCPConnector):
             connection = await super().connect(req, traces, timeout)
             tls = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
             certificate = None if tls is None else tls.getpeercert(binary_form=True)
-            if self._leader.has_certificate(self._node_id, certificate):
+            if self._certificates.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
                 return connection
             # The certificate check failed. A connection from the pool may predate a change of the leader's key, so in
@@ -102,12 +119,43 @@ class _Connector(aiohttp.TCPConnector):
                 )
 
 
+def new_session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
+    """Return a session that passes responses on unchanged."""
+    return aiohttp.ClientSession(
+        connector=connector,
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
+        auto_decompress=False,
+        read_bufsize=_PIECE_BYTES,
+        cookie_jar=aiohttp.DummyCookieJar(),
+    )
+
+
+class TlsSessions:
+    """Implements `Sessions` with the members' peer ports. No session is evicted, because a cluster has few members."""
+
+    def __init__(self, certificates: Certificates) -> None:
+        self._certificates = certificates
+        self._sessions: dict[str, aiohttp.ClientSession] = {}
+
+    def request(self, node_id: str, address: str, method: str, target: str, **options: Any) -> Responding:
+        """Send a request to the member `node_id` at `address`."""
+        if node_id not in self._sessions:
+            self._sessions[node_id] = new_session(_Connector(self._certificates, node_id))
+        url, context = URL(f"https://{address}{target}", encoded=True), self._certificates.http_context()
+        return self._sessions[node_id].request(method, url, ssl=context, server_hostname="", **options)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        for session in self._sessions.values():
+            await session.close()
+
+
 class LeaderProxy:
     """Forwards requests to the leader."""
 
-    def __init__(self, leader: Leader) -> None:
+    def __init__(self, leader: Leader, sessions: Sessions) -> None:
         self._leader = leader
-        self._sessions: dict[str, aiohttp.ClientSession] = {}
+        self._sessions = sessions
         self._stalled = 0
         self._body_bytes = 0
 
@@ -165,14 +213,14 @@ class LeaderProxy:
         if call.client_address:
             headers[CLIENT] = call.client_address
         try:
-            async with self._session_to(node_id).request(
+            async with self._sessions.request(
+                node_id,
+                address,
                 request.method,
-                URL(f"https://{address}{request_target(request.raw_path)}", encoded=True),
+                request_target(request.raw_path),
                 data=body or None,
                 headers=headers,
                 skip_auto_headers=("Content-Type", "Accept", "User-Agent"),
-                ssl=self._leader.http_context(),
-                server_hostname="",
                 allow_redirects=False,
             ) as upstream:
                 return await self._copy_response(call, upstream)
@@ -231,35 +279,18 @@ class LeaderProxy:
         if address is None:
             return None
         try:
-            async with self._session_to(node_id).get(
-                f"https://{address}{path}",
+            async with self._sessions.request(
+                node_id,
+                address,
+                "GET",
+                path,
                 headers={ACCESS: encode_access(EVERYTHING)},
-                ssl=self._leader.http_context(),
-                server_hostname="",
                 allow_redirects=False,
                 timeout=aiohttp.ClientTimeout(total=2 * CONNECT_S),
             ) as upstream:
                 return await upstream.read() if upstream.status == 200 else None
         except (aiohttp.ClientError, TimeoutError, NoLeader):
             return None
-
-    def _session_to(self, node_id: str) -> aiohttp.ClientSession:
-        """The HTTP session for a node. Sessions are never evicted, because a cluster has few members."""
-        session = self._sessions.get(node_id)
-        if session is None:
-            session = self._sessions[node_id] = aiohttp.ClientSession(
-                connector=_Connector(self._leader, node_id),
-                timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_S),
-                auto_decompress=False,
-                read_bufsize=_PIECE_BYTES,
-                cookie_jar=aiohttp.DummyCookieJar(),
-            )
-        return session
-
-    async def close(self) -> None:
-        """Close the connections."""
-        for session in self._sessions.values():
-            await session.close()
 
 
 def _limit_received(upstream: aiohttp.ClientResponse) -> None:
@@ -268,6 +299,6 @@ def _limit_received(upstream: aiohttp.ClientResponse) -> None:
     The TLS layer keeps everything that one socket read returns, so large buffers would waste memory.
     """
     transport: Any = None if upstream.connection is None else upstream.connection.transport
-    if transport is not None and not transport.is_closing():
+    if transport is not None and not transport.is_closing() and transport.get_extra_info("ssl_object"):
         transport.set_read_buffer_limits(_PIECE_BYTES)
         transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, LARGE_BYTES)

@@ -13,11 +13,11 @@ import logging
 import socket
 import ssl
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 from aiohttp import web
@@ -55,7 +55,8 @@ from shoal.system.safe_output import STDOUT, LogFiles, print_ready
 
 if TYPE_CHECKING:
     from shoal.cluster.cluster_node import ClusterNode
-    from shoal.http.leader_proxy import LeaderProxy
+    from shoal.http.leader_proxy import LeaderProxy, Sessions
+    from shoal.jetstream.service import JetStreamNode
     from shoal.observe.otel import Export
     from shoal.security.key_watch import KeyWatch
 
@@ -77,6 +78,15 @@ _log = logging.getLogger(__name__)
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
+class _Mode(NamedTuple):
+    """What a mode with several nodes adds to the server. `join` is called once the HTTP API is listening."""
+
+    sessions: Sessions
+    join: Callable[[], Awaitable[None]]
+    token_obstacle: Callable[[], ShoalError | None] = lambda: None
+    problems: Callable[[], Sequence[str]] = tuple
+
+
 class Shoald:
     """A running node with its HTTP server. Use it in `async with`. Simulations pass their own dependencies."""
 
@@ -87,7 +97,7 @@ class Shoald:
         self._dependencies = dependencies
         self._diagnostics = Diagnostics(log or RecentLog())
         self._stack = AsyncExitStack()
-        self._cluster: ClusterNode | None = None
+        self._cluster: ClusterNode | JetStreamNode | None = None
         self._never = asyncio.Event()
         self._watches: list[KeyWatch[Any]] = []
         self._trimmer = HeapTrimmer()
@@ -119,7 +129,7 @@ class Shoald:
         for listener in listeners:
             stack.callback(listener.close)
         clock = SystemClock()
-        await self._open_node(clock)
+        mode = await self._open_node(clock)
         await self._restore_time()
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
@@ -133,7 +143,7 @@ class Shoald:
         self._service.context.backups = Backups(self._node)
         fleet = self._service.context.fleet = Fleet(self._node, self._service.context.ids)
         self._attach_telemetry()
-        self._attach_diagnostics(served, self._cluster)
+        self._attach_diagnostics(served)
         self._supervisor = await stack.enter_async_context(Supervisor(clock=clock))
         if served is not None:
             self._watches.append(served.watch)
@@ -144,7 +154,7 @@ class Shoald:
             limit=config.http.max_connections,
             header_timeout_s=config.http.header_timeout_ms / 1000,
         )
-        proxy = None if self._cluster is None else self._forward_to_leader(self._cluster)
+        proxy = None if self._cluster is None or mode is None else self._attach_cluster(self._cluster, mode)
         self._start_leader_tasks(proxy)
         stack.push_async_callback(self._drain, listeners)
         scheme = "http" if tls is None else "https"
@@ -153,8 +163,8 @@ class Shoald:
             self.urls += [f"{scheme}://{_shown(sock)}" for sock in listener.sockets]
         if config.discovery.device_port:
             self._start_device_discovery(fleet)
-        if self._cluster is not None:
-            await self._join_others(self._cluster, clock)
+        if mode is not None:
+            await mode.join()
         self._diagnostics.log.add(clock.wall().epoch_us, "info", self.ready_line())
 
     def _with_trimming(self, handle: Handler) -> Handler:
@@ -168,22 +178,28 @@ class Shoald:
 
         return handle_and_trim
 
-    async def _open_node(self, clock: Clock) -> None:
-        """Open the node, in cluster mode together with its connections to the other members."""
-        config, dependencies = self._config, self._dependencies
+    async def _open_node(self, clock: Clock) -> _Mode | None:
+        """Open the node in the configured mode, and import only the code of that mode."""
+        config, dependencies, enter = self._config, self._dependencies, self._stack.enter_async_context
         if config.mode == "cluster":
-            # Import here, so that a standalone node does not load the cluster code.
             from shoal.cluster.cluster_node import ClusterNode
+            from shoal.http.leader_proxy import TlsSessions
 
-            self._cluster = await self._stack.enter_async_context(
-                await ClusterNode.open(config, dependencies=dependencies, clock=clock)
+            lan = await enter(await ClusterNode.open(config, dependencies=dependencies, clock=clock))
+            self._cluster, self._node = lan, lan.node
+            self._diagnostics.certificates["cluster"] = lambda: lan.transport.identity.certificate
+            return _Mode(TlsSessions(lan), partial(self._join_others, lan, clock))
+        if config.mode == "jetstream":
+            from shoal.jetstream.service import JetStreamNode
+
+            nats = await enter(await JetStreamNode.open(config, dependencies=dependencies, clock=clock))
+            self._cluster, self._node = nats, nats.node
+            return _Mode(
+                nats.sessions(), lambda: nats.start(self.urls[0]), nats.token_obstacle, nats.problems
             )
-            self._node = self._cluster.node
-        else:
-            self._node = await self._stack.enter_async_context(
-                await Node.open(config, dependencies=dependencies, clock=clock)
-            )
-            await asyncio.to_thread(stand_alone, config.data_dir)
+        self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
+        await asyncio.to_thread(stand_alone, config.data_dir)
+        return None
 
     async def _restore_time(self) -> None:
         """Restore the node's estimate of the current time from before the restart, and save later estimates."""
@@ -227,25 +243,25 @@ class Shoald:
         metrics.attach()
         self._stack.callback(_quietly, metrics.detach)
 
-    def _attach_diagnostics(self, served: ServedCertificate | None, cluster: ClusterNode | None) -> None:
+    def _attach_diagnostics(self, served: ServedCertificate | None) -> None:
         """Give the HTTP API access to the recent log, the disk wear estimate, and the certificates in use."""
         diagnostics = self._service.context.diagnostics = self._diagnostics
         if served is not None:
             diagnostics.certificates["https"] = lambda: served.pem
-        if cluster is not None:
-            diagnostics.certificates["cluster"] = lambda: cluster.transport.identity.certificate
         warm_up = asyncio.get_running_loop().call_later(WARM_UP_S, diagnostics.wear.end_warm_up)
         self._stack.callback(warm_up.cancel)
 
-    def _forward_to_leader(self, cluster: ClusterNode) -> LeaderProxy:
-        """Set up request forwarding: from this node to the leader, and from other members when this node leads.
+    def _attach_cluster(self, cluster: ClusterNode | JetStreamNode, mode: _Mode) -> LeaderProxy:
+        """Connect the HTTP API to the cluster, and set up request forwarding to and from the other members.
 
         At shutdown, requests from this node's own clients are drained first, and then those from other members.
         """
         from shoal.http.leader_proxy import LeaderProxy
 
-        proxy = self._service.context.leader_proxy = LeaderProxy(cluster)
-        self._stack.push_async_callback(proxy.close)
+        context = self._service.context
+        context.authenticator.obstacle, context.problems = mode.token_obstacle, mode.problems
+        proxy = context.leader_proxy = LeaderProxy(cluster, mode.sessions)
+        self._stack.push_async_callback(mode.sessions.close)
         forwarded = Connections(
             self._with_trimming(self._service.handle_forwarded),
             limit=PEER_CONNECTIONS,
@@ -416,13 +432,13 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 def require_tokens(config: Config, tokens: TokenFile) -> None:
     """Raise ConfigError if other machines can reach the listen address and no access token exists.
 
-    In cluster mode a node may start without tokens, because it can receive them from the other nodes. Until then it
+    In a cluster a node may start without tokens, because it can receive them from the other nodes. Until then it
     refuses all requests.
     """
     host, _ = split_address(config.listen)
     if is_loopback(host) or tokens.tokens():
         return
-    if config.mode == "cluster":
+    if config.mode != "single":
         _log.warning(
             "this node has no access tokens yet and refuses all requests. It gets its cluster's tokens when it joins. "
             "If the cluster has none, create one on any node: shoal tokens create --role admin --data-dir %s",

@@ -206,7 +206,8 @@ async def test_a_request_whose_connection_to_the_leader_times_out_is_not_applied
     """Connecting has a timeout, and a request that was never sent cannot have been applied."""
     _, follower = await two(cluster)
     proxy: Any = follower.shoald._service.context.leader_proxy
-    session = proxy._session_to("n1")
+    await follower.http.call("GET", LEADER_ONLY)
+    session = proxy._sessions._sessions["n1"]
     assert session.timeout.sock_connect == CONNECT_S
     monkeypatch.setattr(session, "request", _never_connected)
     refused = await follower.http.call("GET", LEADER_ONLY)

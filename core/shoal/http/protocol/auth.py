@@ -128,6 +128,8 @@ class Authenticator:
         self._loaded = False
         self._loading: asyncio.Future[None] | None = None
         self._closed: ShoalError | None = None
+        self.obstacle: Callable[[], ShoalError | None] = lambda: None
+        """Returns the error with which to refuse all requests until the node has received its cluster's tokens."""
 
     async def allows_anyone(self) -> bool:
         """Whether requests need no token now."""
@@ -183,6 +185,9 @@ class Authenticator:
 
     async def refresh(self) -> None:
         """Reload the tokens. Concurrent callers share a single read."""
+        if (obstacle := self.obstacle()) is not None:
+            self._closed = obstacle  # the cache stays stale, so the next request asks again
+            return
         if self._loading is None:
             self._loading = asyncio.ensure_future(self._load())
         await asyncio.shield(self._loading)

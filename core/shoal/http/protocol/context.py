@@ -252,6 +252,8 @@ class Context:
         self.connectors: ConnectorRunner | None = None
         self.fleet: Fleet | None = None
         self.peers: Callable[[], list[dict[str, Any]]] = list
+        self.problems: Callable[[], Sequence[str]] = tuple
+        """Returns the problems of the log's storage, for `GET /v1/health`."""
         self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
 

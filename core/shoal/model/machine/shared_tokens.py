@@ -73,12 +73,18 @@ def merge(
     A token that was removed from the file since the previous merge (`before`) is revoked. `held` is None if the file is
     missing. So that a lost file does not revoke every token, only the ids in `before.unshared` are revoked in that
     case.
+
+    Once the list of revoked ids is full, an unknown token may be one whose revocation was forgotten. It then counts as
+    new only if it was created on this node while the node shared its tokens.
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)
     had = before.unshared if held is None else before.seen
     revoked = [each for each in had if each not in here and each not in shared.revoked]
     made = [token for token in held or () if token.id not in known]
+    if len(shared.revoked) >= REVOKED_MAX:
+        old = set(before.seen) - set(before.unshared)
+        made = [token for token in made if before.shared and token.id not in old]
     tokens = [*(token for token in shared.tokens if token.id not in revoked), *made]
     record = TokenRecord(
         shared=True,

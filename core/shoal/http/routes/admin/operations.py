@@ -161,7 +161,8 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     of_board, of_archives = await asyncio.gather(
         board_problems(call.context.config.agent_socket), call.context.node.archive_problems()
     )
-    problems = (*of_board, *of_archives, *(text for each in _connectors(call) for text in each.problems()))
+    of_connectors = (text for each in _connectors(call) for text in each.problems())
+    problems = (*of_board, *call.context.problems(), *of_archives, *of_connectors)
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     return call.respond(
         msgspec.structs.replace(found, level=level, clock=clock, conflict=conflict, problems=problems)

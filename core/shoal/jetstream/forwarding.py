@@ -1,0 +1,130 @@
+"""Carries forwarded commands and forwarded HTTP requests through tunnels."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final, cast
+
+import aiohttp
+import msgspec
+from yarl import URL
+
+from shoal.errors import NoLeader
+from shoal.http.leader_proxy import CONNECT_S, Responding, new_session
+from shoal.jetstream.peers import Peers
+from shoal.jetstream.tunnel import Tunnel
+from shoal.store.pipeline.forwarding import WAITING_BYTES, Forward, Refused
+from shoal.store.pipeline.sequencer import Sequencer
+
+_LENGTH_BYTES: Final = 4
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode: Final = msgspec.msgpack.Decoder(tuple[str, Forward | Refused]).decode
+
+_log: Final = logging.getLogger("shoal.jetstream")
+
+
+class CommandSender:
+    """Implements shoal.consensus.ports.Peers. `broke` is called when messages may have been lost."""
+
+    def __init__(self, node_id: str, peers: Peers, broke: Callable[[], None]) -> None:
+        self._node_id = node_id
+        self._peers = peers
+        self._broke = broke
+        self._tunnels: dict[str, Tunnel] = {}
+
+    def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:  # noqa: ARG002 - a port
+        """Send without waiting. Returns False if the value was dropped."""
+        address = self._peers.address_of(node_id)
+        if address is None:
+            return False
+        if address not in self._tunnels:
+            protocol = _OnLost(lambda: self._lost(address))
+            self._tunnels[address] = self._peers.open(address, "open commands", protocol)
+        tunnel = self._tunnels[address]
+        if tunnel.is_closing() or tunnel.get_write_buffer_size() > WAITING_BYTES:
+            return False
+        frame = _encode((self._node_id, value))
+        tunnel.write(len(frame).to_bytes(_LENGTH_BYTES) + frame)
+        return True
+
+    def _lost(self, address: str) -> None:
+        del self._tunnels[address]
+        self._broke()
+
+
+class _OnLost(asyncio.Protocol):
+    def __init__(self, lost: Callable[[], None]) -> None:
+        self._lost = lost
+
+    def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - inherited signature
+        self._lost()
+
+
+class CommandReceiver(asyncio.Protocol):
+    """Passes the messages of another node's `CommandSender` to the sequencer."""
+
+    def __init__(self, sequencer: Sequencer) -> None:
+        self._sequencer = sequencer
+        self._buffer = bytearray()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Keep the tunnel."""
+        self._tunnel = cast("Tunnel", transport)
+
+    def data_received(self, data: bytes) -> None:
+        """Handle each complete message. An invalid message ends the tunnel."""
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= (end := _LENGTH_BYTES + int.from_bytes(buffer[:_LENGTH_BYTES])):
+            try:
+                sender, message = _decode(buffer[_LENGTH_BYTES:end])
+                if isinstance(message, Forward):
+                    self._sequencer.followers.take(sender, message)
+                else:
+                    self._sequencer.receive_refusal(message)
+            except (ValueError, msgspec.MsgspecError, RecursionError) as error:
+                _log.warning("another node has forwarded an invalid message: %s", error)
+                self._tunnel.abort()
+                return
+            del buffer[:end]
+
+
+class _TunnelConnector(aiohttp.BaseConnector):
+    """Opens a tunnel to the process whose address is the host of the URL."""
+
+    def __init__(self, peers: Peers) -> None:
+        super().__init__(limit=0)  # long-polling pulls could exhaust a limited pool
+        self._peers = peers
+
+    async def _create_connection(self, req: aiohttp.ClientRequest, *_: Any, **__: Any) -> Any:
+        """Wait until the other node has accepted, so that a failure proves that no request was sent."""
+        protocol = self._factory()
+        tunnel = self._peers.open(req.host, "open http", protocol)
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CONNECT_S):
+                    await tunnel.responded.wait()
+        finally:
+            if not tunnel.responded.is_set():
+                tunnel.abort()
+        if tunnel.is_closing():
+            raise NoLeader("the leader cannot be reached through NATS: try again")
+        return protocol
+
+
+class TunnelSessions:
+    """Implements shoal.http.leader_proxy.Sessions with tunnels."""
+
+    def __init__(self, peers: Peers) -> None:
+        self._session = new_session(_TunnelConnector(peers))
+
+    def request(self, node_id: str, address: str, method: str, target: str, **options: Any) -> Responding:  # noqa: ARG002 - a port
+        """Send a request to the process at `address`."""
+        return self._session.request(method, URL(f"http://{address}{target}", encoded=True), **options)
+
+    async def close(self) -> None:
+        """Close the connections."""
+        await self._session.close()

@@ -1,0 +1,350 @@
+"""Connects a node (`shoal.node.node`) to a log in JetStream, and to the other nodes that follow that log.
+
+There is no membership. The cluster consists of the nodes that are running, and any one of them can lead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Any, Final, NoReturn, Self
+
+from shoal.base.clock import Clock
+from shoal.cluster.monitor import LAG_MS_MAX
+from shoal.cluster.token_sync import TokenSync
+from shoal.config import Config
+from shoal.errors import InvalidRequest, NoLeader, Unavailable
+from shoal.jetstream.connection import Connection, connect
+from shoal.jetstream.copies import Copies, prepare
+from shoal.jetstream.driver import JetStreamDriver
+from shoal.jetstream.durability import ServerChecks
+from shoal.jetstream.forwarding import CommandReceiver, CommandSender, TunnelSessions
+from shoal.jetstream.identity import open_stream
+from shoal.jetstream.peers import Peers, Status
+from shoal.jetstream.tunnel import Signal
+from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.node.node import Dependencies, Node
+from shoal.peers.addresses import reachable_urls
+
+TICK_S: Final = 1.0
+POLL_S: Final = 0.02
+START_S: Final = 5.0
+"""How long `start` waits until the node is ready, so that the first request after a normal start succeeds."""
+HAND_OVER_S: Final = 2.0
+
+
+class JetStreamNode:
+    """A node with its connection to NATS. Create it with `open`, call `start`, and use it in `async with`."""
+
+    def __init__(
+        self, node: Node, driver: JetStreamDriver, connection: Connection, checks: ServerChecks
+    ) -> None:
+        self.node = node
+        self._driver = driver
+        self._connection = connection
+        self._checks = checks
+        self._id = driver.own.node_id
+        self._url = ""
+        self._tasks: list[asyncio.Future[None]] = []
+        self._moved = asyncio.Event()
+        self._led = False
+        self._target = (0, node.clock.monotonic_ms())
+        """The log index that this node is catching up to, and the time when that index was sampled."""
+        self.must_reopen = asyncio.Event()
+        """Set when the node's next entry was purged. Closing and reopening the node installs the latest copy."""
+        self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
+        """Creates the HTTP protocol for requests that other nodes forward."""
+        address = node.dependencies.entropy(8).hex()
+        self._peers = Peers(connection, address, node.clock, status=self._status, accept=self._accept)
+        self._copies = Copies(node, connection, driver.record_copy)
+        self._tokens = TokenSync(node, lambda: driver.configuration)
+        self._tokens.behind = self._without_tokens
+        self.members = _Members(node, driver, self._successors)
+        driver.peers = CommandSender(self._id, self._peers, node.sequencer.connection_broke)
+        driver.behind = lambda _source: self.must_reopen.set()
+        node.sequencer.followers.refuse = driver.peers.send
+        node.leadership.on_change.append(self._on_change)
+        node.leadership.why_leaderless = self._why_leaderless
+        listed = self._peers.listed
+        node.feature_level.others = lambda: {name: each.latest_level for name, each in listed().items()}
+        node.archives.others = lambda: {name: each.archives for name, each in listed().items()}
+
+    # -- opening and closing ---------------------------------------------------------------------
+
+    @classmethod
+    async def open(
+        cls, config: Config, *, dependencies: Dependencies | None = None, clock: Clock | None = None
+    ) -> JetStreamNode:
+        """Connect to NATS, check the log, and open the cache. A missing or outdated cache is filled from a copy.
+
+        Raises ConfigError, Unavailable, LogLost, and the errors of `Node.open`.
+        """
+        dependencies = dependencies or Dependencies(clock=clock)
+        async with AsyncExitStack() as undo:
+            connection = await connect(config, config.node_id or "node")
+            undo.push_async_callback(connection.close)
+            state = await open_stream(config, connection)
+            checks = ServerChecks(connection)
+            await checks.start()
+            await prepare(config, dependencies, connection, state)
+            open_log = partial(JetStreamDriver.open, connection, state)
+            node = await Node.open(config, dependencies=dependencies, consensus=open_log)
+            undo.push_async_callback(node.close)
+            assert isinstance(node.consensus, JetStreamDriver)  # noqa: S101 - narrows the type
+            opened = cls(node, node.consensus, connection, checks)
+            undo.pop_all()
+        return opened
+
+    async def start(self, url: str = "") -> None:
+        """Announce this node to the others, and start all tasks. `url` is the address of the HTTP API."""
+        if url and (advertise := self.node.config.advertise):
+            self._url = f"{url.partition('://')[0]}://{advertise}"
+        elif url:
+            self._url = next(iter(await asyncio.to_thread(reachable_urls, url)), "")
+        await self._peers.listen()
+        for work in (self._peers.run, self._tick, self._share_tokens, self._checks.run, self._copies.run):
+            self._run(work())
+        await _until(lambda: self.obstacle() is None or self.node.failed.done(), START_S)
+
+    def _run(self, work: Awaitable[None]) -> None:
+        """Start an essential background task. If the task fails, the node stops."""
+
+        def on_done(task: asyncio.Future[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self.node.fail(error)
+
+        self._tasks.append(asyncio.ensure_future(work))
+        self._tasks[-1].add_done_callback(on_done)
+
+    async def __aenter__(self) -> Self:
+        """Return this node."""
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        """Close this node."""
+        await self.close()
+
+    async def close(self) -> None:
+        """Transfer leadership, finish pending requests, and close everything."""
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._connection.close)
+            stack.push_async_callback(self._peers.leave)
+            stack.push_async_callback(_cancel, self._tasks[:1])  # pending requests still need their messages
+            stack.push_async_callback(self.node.close)
+            await _cancel(self._tasks[1:])
+            await self._driver.hand_over(HAND_OVER_S, next(iter(self._successors()), None))
+
+    # -- the other nodes -------------------------------------------------------------------------
+
+    def _status(self) -> Status:
+        return Status(
+            self._id,
+            self._url,
+            leads=self._driver.role == "leader",
+            can_lead=self._tokens.is_current and self.node.sequencer.disk_full is None,
+            latest_level=LATEST_LEVEL,
+            applied_index=self._applied,
+            tokens_index=self._tokens.index,
+            archives=tuple(self.node.config.archives),
+        )
+
+    def _accept(self, signal: Signal) -> asyncio.Protocol:
+        return self.peer_http() if signal == "open http" else CommandReceiver(self.node.sequencer)
+
+    def _successors(self) -> list[str]:
+        """Return the other nodes that can take over, the most up-to-date one first."""
+        others = sorted(self._peers.listed().values(), key=lambda each: -each.applied_index)
+        return [each.node_id for each in others if each.can_lead and self.address_of(each.node_id)]
+
+    async def _tick(self) -> None:
+        while True:
+            self._peers.tick()
+            if self._applied >= self._target[0]:
+                known = (each.applied_index for each in self._peers.listed().values())
+                self._target = (max([self._driver.known_index, *known]), self.node.clock.monotonic_ms())
+            await asyncio.sleep(TICK_S)
+
+    def _on_change(self) -> None:
+        moved, self._moved = self._moved, asyncio.Event()
+        moved.set()
+        if self._led != self.node.leads:
+            self._led = self.node.leads
+            self._peers.announce()
+
+    # -- tokens ----------------------------------------------------------------------------------
+
+    async def _share_tokens(self) -> None:
+        await _until(lambda: self._driver.leader is not None and bool(self.node.stores), None)
+        await self._tokens.run(catch_up=True)
+
+    def _without_tokens(self, index: int) -> tuple[str, ...]:
+        return tuple(sorted(name for name, each in self._peers.listed().items() if each.tokens_index < index))
+
+    def token_obstacle(self) -> Unavailable | None:
+        """Return an error until this node has the log's tokens. Its own file may lack some, or hold revoked ones."""
+        if self._tokens.is_current:
+            return None
+        return Unavailable("this node has not yet received the access tokens from the log: try again")
+
+    # -- shoal.http.leader_proxy.Leader ----------------------------------------------------------
+
+    def sessions(self) -> TunnelSessions:
+        """Create the HTTP connections to the other nodes. The caller closes them."""
+        return TunnelSessions(self._peers)
+
+    def where(self) -> tuple[str, str]:
+        """Return the leader's id and address, for forwarding requests. Raises Unavailable without a leader."""
+        leader = self._driver.leader
+        if leader is None:
+            raise self._why_leaderless()
+        if self._driver.role == "leader":
+            raise NoLeader("this node has just become the leader: try again")
+        if (address := self.address_of(leader)) is None:
+            raise NoLeader(f"the leader, {leader}, cannot be reached from here", leader=leader)
+        return leader, address
+
+    def address_of(self, node_id: str) -> str | None:
+        """The address of a node, or None while that node is silent."""
+        return self._peers.address_of(node_id)
+
+    async def until_other(self, node_id: str) -> None:
+        """Wait until `node_id` is no longer the leader."""
+        while self._driver.leader == node_id:
+            await self._moved.wait()
+
+    # -- shoal.http.protocol.context.ServedCluster -----------------------------------------------
+
+    peer_port: Final = None
+
+    @property
+    def _applied(self) -> int:
+        return self.node.journal_only.applied_index
+
+    @property
+    def lag_ms(self) -> int:
+        """How long this node has been behind the other nodes; 0 if it was up to date in the last second."""
+        index, at_ms = self._target
+        return 0 if self._applied >= index else self.node.clock.monotonic_ms() - at_ms
+
+    def _why_leaderless(self) -> Unavailable:
+        return self._driver.obstacle() or NoLeader("no leader is known at the moment: try again")
+
+    def obstacle(self) -> Unavailable | None:
+        """Return an error that says why this node cannot serve requests, or None if it can serve them."""
+        if self._driver.leader is None or self._driver.obstacle() is not None:
+            return self._why_leaderless()
+        if (lag_ms := self.lag_ms) > LAG_MS_MAX:
+            return Unavailable(f"this node is catching up and is {lag_ms / 1000:.0f} s behind", lag_ms=lag_ms)
+        if self._driver.role != "leader" and self.address_of(self._driver.leader) is None:
+            return NoLeader(f"the leader, {self._driver.leader}, does not respond")
+        return self.token_obstacle()
+
+    def problems(self) -> list[str]:
+        """Return what the operator should know about NATS, the log and its copies."""
+        return [*self._checks.warnings, *self._copies.problems]
+
+    async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
+        """Raise InvalidRequest, because a node is not tied to its hardware."""
+        _refuse("a node may move to other hardware without approval")
+
+    def stats(self) -> dict[str, float]:
+        """Return the cluster metrics of this node."""
+        view = self.view()
+        lags = {each["id"]: each["lag"] for each in view["members"] if each["id"] != self._id}
+        return {
+            "is_leader": float(self._driver.serves),
+            **{key: view[key] for key in ("term", "commit_index", "applied_index")},
+            "lag_seconds": self.lag_ms / 1000,
+            "peers_connected": sum(each["alive"] for each in view["members"]) - 1,
+            "quorum_margin": view["quorum"]["margin"],
+            **{f"follower_lag_entries:{name}": lag for name, lag in lags.items() if self._driver.serves},
+        }
+
+    def view(self) -> dict[str, Any]:
+        """The body of `GET /v1/cluster`. The quorum is one node, because NATS replicates the log."""
+        info, leader, obstacle = self.node.info(), self._driver.leader, self.obstacle()
+        members = [
+            {
+                "id": name,
+                "url": each.url,
+                "role": "leader" if name == leader else "follower",
+                "match_index": each.applied_index,
+                "lag": max(0, info["commit_index"] - each.applied_index),
+                "alive": name == self._id or self.address_of(name) is not None,
+                "addresses": [],
+            }
+            for name, each in sorted((self._peers.listed() | {self._id: self._status()}).items())
+        ]
+        alive = sum(bool(each["alive"]) for each in members) if self._connection.client.is_connected else 0
+        keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
+        twice = (
+            f"two running nodes have the id {self._id}: give one of them another --node-id and data directory"
+        )
+        return {key: info[key] for key in keys} | {
+            "leader": leader,
+            "members": members,
+            "quorum": {"size": 1, "alive": alive, "margin": alive - 1},
+            "last_index": info["commit_index"],
+            "last_term": info["term"],
+            "met": [],
+            "removed": False,
+            "conflict": twice if self.address_of(self._id) else "",
+            "status": "" if obstacle is None else obstacle.detail,
+        }
+
+
+class _Members:
+    """Implements `ServedMembers`. Only the transfer of leadership makes sense without a membership."""
+
+    def __init__(self, node: Node, driver: JetStreamDriver, successors: Callable[[], list[str]]) -> None:
+        self._node = node
+        self._driver = driver
+        self._successors = successors
+
+    async def add(self, *_: object) -> str:
+        _refuse("to add a node, start it with the same --nats and --cluster-id")
+
+    async def remove(self, *_: object) -> None:
+        _refuse("to remove a node, stop it")
+
+    async def promote(self, *_: object) -> None:
+        _refuse("every node can already become the leader")
+
+    async def recover(self, *_: object) -> None:
+        _refuse("one running node is enough. If the log is lost, use `shoal restore FILE --nats`")
+
+    async def transfer(self, target: str | None) -> str:
+        self._node.changes.require_leader()
+        driver, able = self._driver, self._successors()
+        if target == driver.own.node_id:
+            return driver.own.node_id
+        if not able or target not in {None, *able}:
+            known = ", ".join(able) or "none"
+            raise InvalidRequest(f"choose another node that is running and ready: {known}", pointer="node_id")
+        chosen = target or able[0]
+        await driver.hand_over(HAND_OVER_S, chosen)
+        await _until(lambda: driver.leader == chosen, HAND_OVER_S)
+        if driver.leader != chosen:
+            advice = "Check which node is the leader before you try again"
+            raise Unavailable(f"{chosen} did not take over in time. {advice}", outcome="unknown")
+        return chosen
+
+
+def _refuse(advice: str) -> NoReturn:
+    raise InvalidRequest(f"this cluster runs on JetStream and has no list of members: {advice}")
+
+
+async def _until(condition: Callable[[], bool], timeout_s: float | None) -> None:
+    """Wait until `condition` holds or the time is up."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not condition():  # noqa: ASYNC110 - the conditions have no common event
+                await asyncio.sleep(POLL_S)
+
+
+async def _cancel(tasks: list[asyncio.Future[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)  # `_run` has reported any error
