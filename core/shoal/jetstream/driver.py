@@ -1,0 +1,481 @@
+"""Connects `shoal.jetstream.log` to NATS, the clock and the node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from nats import errors
+from nats.aio.msg import Msg
+from nats.aio.subscription import Subscription
+
+from shoal.base.futures import resolve
+from shoal.base.text import escape_lines
+from shoal.consensus.pending import Proposals, ReadRequests
+from shoal.consensus.ports import Log, NoPeers, Peers
+from shoal.errors import ConfigError, NoLeader, NoQuorum, Timeout, Unavailable
+from shoal.jetstream.connection import Connection
+from shoal.jetstream.identity import CHECK_S, STREAM_FILE, StreamWatch, remembered
+from shoal.jetstream.log import (
+    READ_MS,
+    Action,
+    Committed,
+    Done,
+    Fetch,
+    Heartbeat,
+    JetStreamLog,
+    Outcome,
+    Publish,
+    ReadIndex,
+    Refusal,
+)
+from shoal.jetstream.records import RecordKind, Replay, decode, encode, headers
+from shoal.jetstream.streams import StreamState
+from shoal.node.resources import Resources
+from shoal.raft.entries import encode_configuration
+from shoal.raft.log import Configuration, Kind
+from shoal.raft.messages import Entry
+from shoal.storage.disk.generation import write_whole
+from shoal.storage.disk.workers import run_job
+from shoal.store.common.ports import Proposed, Superseded
+
+TICK_S: Final = 0.05
+TURNS_BEFORE_BARRIER: Final = 3
+"""How many event loop iterations reads wait for an entry, which confirms them as well as a barrier does."""
+FULL_TRANSFER_INTERVAL_MS: Final = 30_000
+PART_BYTES: Final = 1024 * 1024
+_HEADER_BYTES: Final = 512
+_FETCH: Final = {"batch": 1_000, "max_bytes": 2 * 1024 * 1024}
+_PENDING_BYTES: Final = 32 * 1024 * 1024
+_SUBJECTS: Final = {
+    RecordKind.ENTRY: "entry",
+    RecordKind.CONFIGURATION: "entry",
+    RecordKind.CLAIM: "claim",
+    RecordKind.RELEASE: "claim",
+    RecordKind.BARRIER: "barrier",
+    RecordKind.COPY: "copy",
+}
+_ANY_ENTRY: Final = (Entry(0, 0, Kind.NORMAL),)
+
+_log = logging.getLogger("shoal.jetstream")
+
+
+class _ApiError(msgspec.Struct):
+    err_code: int = 0
+    description: str = ""
+
+    @property
+    def refusal(self) -> Refusal:
+        if self.err_code in {10071, 10164}:
+            return "sequence"
+        # 10077 also reports failed writes, after which other servers may have stored the message.
+        if self.err_code in {10002, 10047} or (self.err_code == 10077 and "maximum" in self.description):
+            return "full"
+        return "unknown"
+
+
+class _Ack(msgspec.Struct):
+    seq: int = 0
+    error: _ApiError | None = None
+
+
+_acks = msgspec.json.Decoder(_Ack)
+_heartbeats = msgspec.msgpack.Decoder(Heartbeat)
+
+
+class JetStreamDriver:
+    """Implements shoal.store.common.ports.Consensus with one JetStream stream."""
+
+    is_alone = is_witness = False
+
+    def __init__(
+        self, connection: Connection, resources: Resources, log: JetStreamLog, watch: StreamWatch
+    ) -> None:
+        self.own = resources.own
+        self.configuration = resources.opened.journal.configuration
+        self.peers: Peers = NoPeers()
+        self.take: Callable[[Sequence[Entry]], None] = lambda _: None
+        self.accepts: Callable[[Sequence[Entry]], bool] = lambda _: True
+        self.changed: Callable[[], None] = lambda: None
+        self.behind: Callable[[str], None] = lambda _: None
+        self._connection = connection
+        self._client, self._names = connection.client, connection.names
+        self._cache, self._failed = resources.cache, resources.failed
+        self._now_ms = resources.dependencies.clock.monotonic_ms
+        self._log = log
+        self._watch = watch
+        self._loop = asyncio.get_running_loop()
+        self._inbox = self._client.new_inbox()
+        self._proposals = Proposals()
+        self._reads = ReadRequests(self._ask_read)
+        self._subscriptions: list[Subscription] = []
+        self._tasks: set[asyncio.Task[Any]] = set()
+        self._asking: set[asyncio.Task[int]] = set()
+        self._waiting: set[asyncio.Future[Proposed | BaseException]] = set()
+        self._running = self._performing = self._barrier_scheduled = self._warned = False
+        self._seen: object = None
+        self._fetching = 0
+        self._next_full_transfer_ms = 0
+
+    @classmethod
+    async def open(cls, connection: Connection, state: StreamState, resources: Resources) -> JetStreamDriver:
+        """Check that the stream continues the node's journal, and subscribe. Raises LogLost, Unavailable."""
+        journal, dependencies = resources.opened.journal, resources.dependencies
+        data_dir, worker = resources.config.data_dir, resources.journal_worker
+
+        async def remember(created: str) -> None:
+            await run_job(
+                worker, partial(write_whole, dependencies.files, data_dir / STREAM_FILE, created.encode())
+            )
+
+        if (created := await remembered(data_dir)) is None:
+            await remember(created := state.created)
+        watch = StreamWatch(connection, created, remember, dependencies.clock.monotonic_ms)
+        replay = Replay(journal.last_index, journal.last_term)
+        last = await watch.resume(replay, await run_job(worker, partial(_last_entry, journal)))
+        now_ms = dependencies.clock.monotonic_ms()
+        log = JetStreamLog(resources.own.node_id, replay, last, resources.random, now_ms)
+        driver = cls(connection, resources, log, watch)
+        await driver._subscribe()
+        return driver
+
+    async def _subscribe(self) -> None:
+        for subject, handle in (
+            (f"{self._names.live}.*", self._on_stored),
+            (f"{self._inbox}.fetch.*", self._on_fetched),
+            (f"{self._inbox}.ack.*", self._on_ack),
+            (self._names.beat, self._on_heartbeat),
+            (self._read_subject(self.own.node_id), self._on_read_request),
+        ):
+            receive = partial(self._receive, handle)
+            self._subscriptions.append(
+                await self._client.subscribe(subject, cb=receive, pending_bytes_limit=_PENDING_BYTES)
+            )
+
+    def start(self) -> None:
+        """Begin to follow the stream, and to claim a term if there is no leader."""
+        self._running = True
+        self._spawn(self._watch_stream())
+        self._spawn(self._keep_ticking())
+
+    def stop(self) -> None:
+        """Stop all work. Reads raise NoLeader, and pending proposals get no result."""
+        self._running = False
+        for task in (*self._tasks, *self._asking):
+            task.cancel()
+        self._reads.fail_all()
+        for future in self._waiting:
+            resolve(future, Timeout("the node stopped before the entry was committed", outcome="unknown"))
+        while self._subscriptions:
+            self._spawn(_unsubscribe(self._subscriptions.pop()))
+
+    # -- state -----------------------------------------------------------------------------------
+
+    @property
+    def role(self) -> str:
+        """Either "leader" or "follower"."""
+        return "leader" if self.serves else "follower"
+
+    @property
+    def serves(self) -> bool:
+        """Whether this node holds the latest claim, and accepts proposals."""
+        return self._running and self._log.serves
+
+    @property
+    def has_lease(self) -> bool:
+        """Whether this node can be sure, by its clock, that it has every acknowledged entry."""
+        return self._running and self._log.has_lease(self._now_ms())
+
+    @property
+    def leader(self) -> str | None:
+        """The id of the leader, while its heartbeats arrive."""
+        return self._log.leader if self._running else None
+
+    @property
+    def term(self) -> int:
+        """The term of the latest claim that this node has read."""
+        return self._log.replay.term
+
+    @property
+    def commit_index(self) -> int:
+        """The index of the last entry that was delivered. JetStream has made it durable for every node."""
+        return self._log.replay.index
+
+    durable_index = replicated_index = commit_index
+
+    @property
+    def known_index(self) -> int:
+        """The highest index that the stream is known to have reached."""
+        return self._log.known
+
+    def obstacle(self) -> Unavailable | None:
+        """Return what keeps this node from using the stream, if anything is known to."""
+        problem = self._connection.problem or self._watch.problem or self._log.refusal
+        return None if problem is None else NoQuorum(problem)
+
+    def send_bulk(self, node_id: str, value: Any) -> bool:
+        """Send a message to another node. Returns False if it was dropped."""
+        return self.peers.send(node_id, value, bulk=True)
+
+    def dropped(self, first_index: int) -> None:
+        """Do nothing, because no other node reads this node's journal."""
+
+    # -- appending -------------------------------------------------------------------------------
+
+    def propose(self, payload: bytes, done: Done, *, use_reserve: bool = False) -> None:  # noqa: ARG002 - a port
+        """Propose one entry, and call `done` with the outcome."""
+        if self.serves:
+            self._step(self._log.propose, RecordKind.ENTRY, payload, done)
+        else:
+            self._loop.call_soon(done, Superseded(0))
+
+    async def change(self, configuration: Configuration) -> int:
+        """Commit a configuration, and return its index. Raises NoLeader, Superseded, DiskFull."""
+        data = encode_configuration(configuration)
+        return await self._commit(partial(self._log.propose, RecordKind.CONFIGURATION, data))
+
+    async def record_copy(self, payload: bytes) -> int:
+        """Commit the description of a copy of the databases, and return its index. Raises NoLeader, DiskFull."""
+        try:
+            return await self._commit(partial(self._log.propose, RecordKind.COPY, payload))
+        except Superseded:
+            raise NoLeader("leadership has changed, and the copy was not recorded") from None
+
+    async def hand_over(self, timeout_s: float, successor: str | None = None) -> None:
+        """End this node's term, if it leads, so that `successor` or any other node takes over without a delay."""
+        # If this fails, the others take over when they miss the heartbeats.
+        with suppress(TimeoutError, Unavailable, Superseded):
+            async with asyncio.timeout(timeout_s):
+                await self._commit(partial(self._log.release, successor))
+
+    def transfer_if_full(self) -> bool:
+        """Give up leadership because the disk is full, and return whether it did. Rate-limited."""
+        if not self.serves or self._now_ms() < self._next_full_transfer_ms:
+            return False
+        self._next_full_transfer_ms = self._now_ms() + FULL_TRANSFER_INTERVAL_MS
+        self._step(self._log.release, None, lambda _: None)
+        return True
+
+    async def _commit(self, propose: Callable[[Done, int], None]) -> int:
+        if not self.serves:
+            raise NoLeader("only the leader can do this, and this node is not the leader: try again")
+        future: asyncio.Future[Proposed | BaseException] = self._loop.create_future()
+        self._waiting.add(future)
+        future.add_done_callback(self._waiting.discard)
+        self._step(propose, partial(resolve, future))
+        outcome = await future
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome.index
+
+    def _on_ack(self, message: Msg, now_ms: int) -> None:
+        record_id = int(message.subject.rpartition(".")[2])
+        if not message.data:
+            self._log.refused(record_id, "undelivered", "the stream has no leader in NATS", now_ms)
+        elif (error := (ack := _acks.decode(message.data)).error) is None:
+            self._log.acknowledged(record_id, ack.seq, now_ms)
+        else:
+            reason = escape_lines(f"NATS refused an entry: {error.description} ({error.err_code})")
+            self._log.refused(record_id, error.refusal, reason, now_ms)
+
+    # -- following -------------------------------------------------------------------------------
+
+    def _on_stored(self, message: Msg, now_ms: int) -> None:
+        found = message.headers or {}
+        if found.get("Nats-Stream") != self._names.stream:
+            return  # another program published directly on this subject
+        sequence = int(found["Nats-Sequence"])
+        if not self.accepts(_ANY_ENTRY):
+            self._log.known = max(self._log.known, sequence)
+            return
+        record = decode(message.data)
+        if record is None and not self._warned:
+            self._warned = True
+            _log.warning(
+                "message %d of the stream is not from shoal and is skipped: let only nodes publish on %s.*",
+                sequence,
+                self._names.log,
+            )
+        self._log.received(sequence, record, now_ms)
+
+    def _on_fetched(self, message: Msg, now_ms: int) -> None:
+        if "Nats-Sequence" in (message.headers or {}):
+            self._on_stored(message, now_ms)
+        elif message.subject.endswith(f".{self._fetching}"):  # a status ends the response
+            self._log.fetched(now_ms, more=self._log.replay.sequence >= self._fetching)
+
+    def _on_heartbeat(self, message: Msg, now_ms: int) -> None:
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # another program published on this subject
+            self._log.heard(_heartbeats.decode(message.data), now_ms)
+
+    async def _watch_stream(self) -> None:
+        while self._running:
+            # `obstacle` reports these errors, and the next check may succeed.
+            with suppress(Unavailable, ConfigError):
+                if await self._watch.check(self._log.replay) > self._log.replay.sequence + 1:
+                    self.stop()
+                    self.behind("nats")
+                    return
+            await asyncio.sleep(CHECK_S)
+
+    # -- reads -----------------------------------------------------------------------------------
+
+    async def read_index(self, *, confirmed: bool) -> int:
+        """Return the index that must be applied before a read is served. Raises NoLeader."""
+        index = await self._reads.add(confirmed=confirmed)
+        if index < 0:
+            raise NoLeader(
+                "no leader can be reached: try again, or pass consistency=local to read this node's copy"
+            )
+        return index
+
+    def _read_subject(self, node_id: str) -> str:
+        return f"{self._names.beat}.read.{node_id.encode().hex()}"
+
+    def _ask_read(self, read_id: int, confirmed: bool) -> None:  # noqa: FBT001 - a callback
+        done = partial(self._reads.complete, read_id)
+        if self.serves:
+            self._step(partial(self._log.read, confirmed=confirmed), done)
+        elif (leader := self.leader) is None:
+            done(-1)
+        else:
+            task = self._loop.create_task(self._ask_leader(leader, confirmed=confirmed))
+            self._asking.add(task)
+            task.add_done_callback(partial(self._asked, done))
+
+    async def _ask_leader(self, leader: str, *, confirmed: bool) -> int:
+        try:
+            subject, request = self._read_subject(leader), b"confirmed" if confirmed else b"lease"
+            return int((await self._client.request(subject, request, timeout=READ_MS / 1_000)).data)
+        except (errors.Error, ValueError):
+            return -1
+
+    def _asked(self, done: Callable[[int], None], task: asyncio.Task[int]) -> None:
+        self._asking.discard(task)
+        if self._running:
+            index = -1 if task.cancelled() else task.result()
+            self._log.known = max(self._log.known, index)
+            done(index)
+
+    def _on_read_request(self, message: Msg, now_ms: int) -> None:
+        if message.reply:
+            self._log.read(
+                lambda index: self._spawn(self._send(message.reply, b"%d" % index)),
+                now_ms,
+                confirmed=message.data != b"lease",
+            )
+
+    def _append_barrier(self, turns: int) -> None:
+        if turns:
+            self._loop.call_soon(self._append_barrier, turns - 1)
+        else:
+            self._barrier_scheduled = False
+            self._step(self._log.append_barrier)
+
+    # -- performing the actions ------------------------------------------------------------------
+
+    async def _keep_ticking(self) -> None:
+        while self._running:
+            self._log.part_bytes = max(
+                _HEADER_BYTES, min(self._client.max_payload, PART_BYTES) - _HEADER_BYTES
+            )
+            self._step(
+                partial(self._log.tick, listening=self._client.is_connected and self.accepts(_ANY_ENTRY))
+            )
+            await asyncio.sleep(TICK_S)
+
+    async def _receive(self, handle: Callable[[Msg, int], None], message: Msg) -> None:
+        self._step(handle, message)
+
+    def _step(self, change: Callable[..., None], *arguments: object) -> None:
+        """Call `change` with the arguments and the time, and perform the resulting actions."""
+        if not self._running:
+            return
+        nested, self._performing = self._performing, True
+        try:
+            change(*arguments, self._now_ms())
+            while self._log.actions and self._running and not nested:
+                self._perform(self._log.actions.popleft())
+        except Exception as error:  # noqa: BLE001 - nats-py would log the error and continue
+            self._fail(error)
+        self._performing = nested
+        if nested or not self._running:
+            return
+        if self._log.needs_barrier and not self._barrier_scheduled:
+            self._barrier_scheduled = True
+            self._append_barrier(TURNS_BEFORE_BARRIER)
+        seen = (self._log.leader, self.term, self.configuration)
+        if seen != self._seen:
+            self._seen = seen
+            for task in self._asking:  # a leader that has stopped never responds
+                task.cancel()
+            self.changed()
+
+    def _perform(self, action: Action) -> None:
+        match action:
+            case Publish():
+                self._spawn(self._publish(action))
+            case Outcome(done, Proposed(index, term)):
+                self._proposals.add(index, term, done)
+            case Outcome(done, error):
+                done(error)
+            case Committed(entries):
+                for entry in entries:
+                    if entry.kind == Kind.CONFIGURATION:
+                        self.configuration = msgspec.msgpack.decode(entry.data, type=Configuration)
+                self._cache.add(entries)
+                self._proposals.dispatch(entries, self.take)
+            case ReadIndex(answer, index):
+                answer(index)
+            case Fetch(sequence):
+                self._fetching = sequence
+                request = msgspec.json.encode(
+                    {"seq": sequence, "next_by_subj": f"{self._names.log}.*", **_FETCH}
+                )
+                subject = f"{self._names.api}.DIRECT.GET.{self._names.stream}"
+                self._spawn(self._send(subject, request, f"{self._inbox}.fetch.{sequence}"))
+            case Heartbeat():
+                self._spawn(self._send(self._names.beat, msgspec.msgpack.encode(action)))
+
+    async def _publish(self, action: Publish) -> None:
+        record, names = action.record, self._names
+        subject, reply = f"{names.log}.{_SUBJECTS[record.kind]}", f"{self._inbox}.ack.{record.id}"
+        try:
+            await self._client.publish(subject, encode(record), reply, headers(names.stream, action.expected))
+        except errors.Error as error:
+            self._step(self._log.refused, record.id, "undelivered", f"an entry could not be sent: {error}")
+
+    async def _send(self, subject: str, body: bytes, reply: str = "") -> None:
+        with suppress(errors.Error):  # NATS may lose any of these messages, so each is repeated if necessary
+            await self._client.publish(subject, body, reply)
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._finished)
+
+    def _finished(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._fail(error)
+
+    def _fail(self, error: BaseException) -> None:
+        self.stop()
+        self._failed(error)
+
+
+def _last_entry(journal: Log) -> Entry | None:
+    """Return the journal's last entry, or None if it has none, as after a copy was installed. Blocks."""
+    for found in journal.read(max(journal.last_index, journal.first_index) - 1):
+        return Entry(found.index, found.term, found.kind, found.payload)
+    return None
+
+
+async def _unsubscribe(subscription: Subscription) -> None:
+    with suppress(errors.Error):  # a closed connection has no subscriptions
+        await subscription.unsubscribe()

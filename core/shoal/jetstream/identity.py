@@ -1,0 +1,144 @@
+"""Makes sure that the stream still holds the log from which this node's data directory was filled.
+
+A recreated stream has a new creation time. NATS sometimes changes the creation time of an intact stream too, so the
+node then looks for the last message that it has read, and stops unless it finds that message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import logging
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from shoal.config import Config
+from shoal.errors import NotFound, Unavailable
+from shoal.jetstream.connection import ApiError, Connection
+from shoal.jetstream.records import LogLost, Record, Replay, decode
+from shoal.jetstream.streams import StreamState, ensure_streams, stream_state
+from shoal.raft.messages import Entry
+
+STREAM_FILE: Final = "STREAM"
+"""The file in the data directory that holds the creation time of the stream."""
+CHECK_S: Final = 1.0
+MISSING_MS: Final = 30_000
+"""How long entries must be missing before the node believes it. A server that was just deposed may lack some."""
+_NO_MESSAGE: Final = 10037
+
+_log = logging.getLogger("shoal.jetstream")
+
+
+async def open_stream(config: Config, connection: Connection) -> StreamState:
+    """Check the stream, and create it unless the data directory was filled from one. Raises LogLost, ConfigError.
+
+    If the stream may have been recreated, no entry is reported as purged, so that no copy replaces the node's data.
+    """
+    created = await remembered(config.data_dir)
+    try:
+        state = await ensure_streams(connection, create=created is None)
+    except NotFound as error:
+        raise LogLost(error.detail) from None
+    return state if created in {None, state.created} else msgspec.structs.replace(state, first_seq=0)
+
+
+async def remembered(data_dir: Path) -> str | None:
+    """Return the creation time of the stream that the data directory was filled from, if any."""
+    try:
+        return await asyncio.to_thread((data_dir / STREAM_FILE).read_text, errors="replace")
+    except FileNotFoundError:
+        return None
+
+
+class StreamWatch:
+    """Notices that the stream was deleted, recreated or shortened. `remember` stores a new creation time."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        created: str,
+        remember: Callable[[str], Awaitable[object]],
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._connection = connection
+        self._created = created
+        self._remember = remember
+        self._now_ms = now_ms
+        self._missing_since_ms: int | None = None
+        self.problem: str | None = None
+        """What the latest check found wrong."""
+
+    async def resume(self, replay: Replay, entry: Entry | None) -> Record | None:
+        """Compare the journal's last entry with the stream, and return its record unless it was purged.
+
+        Raises LogLost and Unavailable.
+        """
+        while True:
+            body = await self._message(replay.sequence)
+            record = None if body is None else decode(body)
+            if body is not None:
+                replay.compare_last(record, entry)
+            first = await self.check(replay)
+            if self.problem is None and (body is not None or not replay.sequence or first > replay.sequence):
+                return record
+            await asyncio.sleep(CHECK_S)
+
+    async def check(self, replay: Replay) -> int:
+        """Check that the stream has what `replay` has read, and return its first sequence, or 0 if in doubt.
+
+        Raises LogLost, and Unavailable if NATS cannot tell.
+        """
+        then = Replay(replay.sequence, replay.term)
+        then.last_id = replay.last_id
+        try:
+            state = await stream_state(self._connection, CHECK_S)
+            if state.created != self._created:
+                await self._adopt(state.created, then)
+            # Any server may report the state, even without a quorum. Only the stream's leader returns messages.
+            if then.sequence > state.last_seq and await self._message(then.sequence) is None:
+                self._missing(
+                    f"the stream ends at entry {state.last_seq}, but this node has {then.sequence} entries"
+                )
+                return 0
+        except NotFound as error:
+            self._missing(error.detail)
+            return 0
+        except Unavailable as error:
+            self._missing_since_ms, self.problem = None, error.detail
+            raise
+        self._missing_since_ms = self.problem = None
+        return state.first_seq
+
+    async def _adopt(self, created: str, replay: Replay) -> None:
+        if replay.sequence:
+            if (body := await self._message(replay.sequence)) is None:
+                raise LogLost(f"the stream {self._connection.names.stream} was recreated at {created}")
+            replay.compare_last(decode(body))
+        await self._remember(created)
+        self._created = created
+
+    def _missing(self, problem: str) -> None:
+        self.problem, now_ms = problem, self._now_ms()
+        if self._missing_since_ms is None:
+            self._missing_since_ms = now_ms
+            _log.warning(
+                "%s; this node stops unless that changes in %d seconds", problem, MISSING_MS // 1_000
+            )
+        if now_ms - self._missing_since_ms >= MISSING_MS:
+            raise LogLost(problem)
+
+    async def _message(self, sequence: int) -> bytes | None:
+        if not sequence:
+            return None
+        try:
+            found = await self._connection.api(
+                f"STREAM.MSG.GET.{self._connection.names.stream}", {"seq": sequence}
+            )
+        except ApiError as error:
+            if error.err_code == _NO_MESSAGE:
+                return None
+            raise
+        return base64.b64decode(found["message"].get("data", ""))

@@ -1,0 +1,392 @@
+"""Decides what a node publishes, who leads, and when reads may proceed. There is no I/O here, and time is an argument.
+
+A node publishes one message at a time, which NATS stores only directly after the last message that the node has read.
+The message that stands in that place decides the outcome. Until the node has read it, the node publishes the same bytes
+again, because neither a timeout nor a refusal proves that an earlier attempt was not stored.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from random import Random
+from typing import Final, Literal
+
+import msgspec
+
+from shoal.errors import DiskFull
+from shoal.jetstream.records import FOREIGN_ID, LogLost, Record, RecordKind, Replay
+from shoal.raft.messages import Entry
+from shoal.store.common.ports import Proposed, Superseded
+
+HEARTBEAT_MS: Final = 250
+SILENCE_MS: Final = 1_000
+"""How long a node waits after the leader's last heartbeat or entry before it claims the next term."""
+SPREAD_MS: Final = 300
+"""The longest random addition to `SILENCE_MS`, so that nodes seldom claim at the same time."""
+LEASE_MS: Final = 600
+"""How long after it began to publish a stored message the leader knows that no other node leads."""
+CUT_OFF_MS: Final = 3_000
+"""A leader steps down if NATS has not returned its own heartbeats for this long."""
+STALLED_MS: Final = 10_000
+"""A leader steps down if it cannot append for this long. NATS elects a leader for the stream in less time."""
+SHORTER_MS: Final = 30_000
+"""How long NATS may report a shorter stream before the node believes it. A deposed server does so briefly."""
+READ_MS: Final = 2_000
+RESEND_MS: Final = 500
+RETRY_MS: Final = 100
+FETCH_MS: Final = 250
+FETCH_MAX_MS: Final = 2_000
+_SLOWEST_BYTES_PER_MS: Final = 500
+
+Done = Callable[[Proposed | BaseException], None]
+Refusal = Literal["undelivered", "sequence", "full", "unknown"]
+"""Why an attempt failed: it reached no server, the stream ends elsewhere, or it is full. Otherwise it may be stored."""
+
+
+class Publish(msgspec.Struct, frozen=True, gc=False):
+    """Publish `record`, to be stored directly after the sequence `expected`."""
+
+    record: Record
+    expected: int
+
+
+class Fetch(msgspec.Struct, frozen=True, gc=False):
+    """Request the messages from `sequence` on."""
+
+    sequence: int
+
+
+class Heartbeat(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Tell all nodes that the leader of `term` is alive, and has read the stream up to `sequence`."""
+
+    node_id: str
+    term: int
+    sequence: int
+
+
+class Committed(msgspec.Struct, frozen=True, gc=False):
+    """Pass `entries` to the state machine."""
+
+    entries: list[Entry]
+
+
+class Outcome(msgspec.Struct, frozen=True, gc=False):
+    """Call `done` with `result`. A `Proposed` comes directly before the `Committed` that holds its entry."""
+
+    done: Done
+    result: Proposed | BaseException
+
+
+class ReadIndex(msgspec.Struct, frozen=True, gc=False):
+    """Call `done` with the index that a read must wait for, or with -1 if this node cannot tell."""
+
+    done: Callable[[int], None]
+    index: int
+
+
+Action = Publish | Fetch | Heartbeat | Committed | Outcome | ReadIndex
+
+
+class _Read(msgspec.Struct, frozen=True, gc=False):
+    done: Callable[[int], None]
+    confirmed: bool
+    deadline_ms: int
+
+
+class _Proposal(msgspec.Struct, frozen=True, gc=False):
+    kind: RecordKind
+    data: bytes
+    done: Done | None = None
+
+
+class _Write(msgspec.Struct, gc=False):
+    """The message in flight. `reads` were requested before it was first published, so storing it confirms them."""
+
+    proposal: _Proposal
+    record: Record
+    part_bytes: int
+    began_ms: int
+    reads: list[_Read]
+    open_attempts: int = 0
+    """How many attempts may have been stored, or may yet be."""
+    resend_ms: int = 0
+
+
+class JetStreamLog:
+    """One node's view of the log. Its methods add to `actions`, which the caller must perform in order."""
+
+    def __init__(
+        self, node_id: str, replay: Replay, last: Record | None, random: Random, now_ms: int
+    ) -> None:
+        """Continue `replay`. `last` is the record that it has read last, if the stream still has it."""
+        self.node_id = node_id
+        self.replay = replay
+        self.actions: deque[Action] = deque()
+        self.part_bytes = 1024 * 1024
+        self.serves = False
+        self.known = replay.sequence
+        """The highest sequence that the stream is known to have reached."""
+        self.refusal: str | None = None
+        """Why NATS refused this node's latest message, until the next message is stored."""
+        self._random = random
+        self._queue: deque[_Proposal] = deque()
+        self._write: _Write | None = None
+        self._reads: list[_Read] = []
+        self._heartbeat: Heartbeat | None = None
+        self._released_term = 0
+        self._heard_ms = self._ticked_ms = self._heartbeat_ms = now_ms
+        self._lease_ms = -math.inf
+        self._claim_ms = self._after_silence(now_ms) if replay.sequence else now_ms
+        self._must_fetch = True
+        self._fetch_ms = now_ms
+        self._fetch_timeout_ms = FETCH_MS
+        if last is not None and last.term == replay.term:
+            self._note_activity(last, now_ms)
+
+    # -- leadership ------------------------------------------------------------------------------
+
+    @property
+    def leader(self) -> str | None:
+        """The id of the leader, while its heartbeats arrive."""
+        if self.serves:
+            return self.node_id
+        beat = self._heartbeat
+        if beat is None or beat.node_id == self.node_id or not self._is_current(beat):
+            return None
+        return beat.node_id
+
+    def _is_current(self, beat: Heartbeat) -> bool:
+        return beat.term == self.replay.term != self._released_term
+
+    def has_lease(self, now_ms: int) -> bool:
+        """Whether this node has every entry that any node may have acknowledged.
+
+        That is not so while a message is in flight, because a follower may read the message first.
+        """
+        return self.serves and self._write is None and now_ms < self._lease_ms
+
+    def heard(self, beat: Heartbeat, now_ms: int) -> None:
+        """Handle a heartbeat. The leader also receives its own."""
+        if beat.term < self.replay.term:
+            return
+        self._heartbeat = beat
+        self.known = max(self.known, beat.sequence)
+        if self._is_current(beat):
+            self._heard_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
+
+    def release(self, successor: str | None, done: Done, now_ms: int) -> None:
+        """End the own term, so that `successor` or any other node can claim the next one without waiting."""
+        self.propose(RecordKind.RELEASE, (successor or "").encode(), done, now_ms)
+        self.serves = False
+
+    def _after_silence(self, now_ms: int) -> int:
+        return now_ms + SILENCE_MS + self._random.randrange(SPREAD_MS)
+
+    def _step_down(self) -> None:
+        """Stop leading for the rest of the term. A message in flight still gets its outcome."""
+        self.serves = False
+        self._supersede_queued()
+        self._answer(self._reads, -1)
+
+    def _supersede_queued(self) -> None:
+        while self._queue:
+            self._report(self._queue.popleft(), Superseded(self.replay.term))
+
+    # -- time ------------------------------------------------------------------------------------
+
+    def tick(self, now_ms: int, *, listening: bool) -> None:
+        """Do what is due. `listening` is false while the node is disconnected or has no room for entries."""
+        if not listening or now_ms - self._ticked_ms > 2 * HEARTBEAT_MS:
+            # The silence may be this node's own fault, so a living leader gets time for another heartbeat.
+            self._claim_ms = max(self._claim_ms, now_ms + 2 * HEARTBEAT_MS)
+        self._ticked_ms = now_ms
+        write = self._write
+        for reads in (self._reads, [] if write is None else write.reads):
+            while reads and reads[0].deadline_ms <= now_ms:
+                self.actions.append(ReadIndex(reads.pop(0).done, -1))
+        stalled = write is not None and now_ms - write.began_ms > STALLED_MS
+        if self.serves and (stalled or now_ms - self._heard_ms > CUT_OFF_MS):
+            self._step_down()
+        if self.serves and now_ms >= self._heartbeat_ms:
+            self._send_heartbeat(now_ms)
+        silent = not self.serves and now_ms >= self._claim_ms
+        if not self.serves and now_ms - self._heard_ms > SILENCE_MS + SPREAD_MS:
+            self._heartbeat = None
+        if write is None and silent:
+            self._begin(_Proposal(RecordKind.CLAIM, self.node_id.encode()), now_ms)
+        elif write is not None and now_ms >= write.resend_ms:
+            self._must_fetch = True
+            if silent or write.record.kind != RecordKind.CLAIM:
+                self._publish(write, now_ms)
+            else:
+                write.resend_ms = now_ms + SILENCE_MS
+        if listening:
+            self._fetch(now_ms)
+
+    def _send_heartbeat(self, now_ms: int) -> None:
+        self._heartbeat_ms = now_ms + HEARTBEAT_MS
+        self.actions.append(Heartbeat(self.node_id, self.replay.term, self.replay.sequence))
+
+    # -- appending -------------------------------------------------------------------------------
+
+    def propose(self, kind: RecordKind, data: bytes, done: Done, now_ms: int) -> None:
+        """Append `data` after everything that was proposed before. `done` gets Proposed, Superseded or DiskFull."""
+        if self.serves:
+            self._queue.append(_Proposal(kind, data, done))
+            self._continue(now_ms)
+        else:
+            self.actions.append(Outcome(done, Superseded(self.replay.term)))
+
+    def _continue(self, now_ms: int) -> None:
+        if self._reads and self.has_lease(now_ms):
+            self._answer([read for read in self._reads if not read.confirmed], self.replay.index)
+            self._reads = [read for read in self._reads if read.confirmed]
+        if self._write is None and self._queue:
+            self._begin(self._queue.popleft(), now_ms)
+
+    def _begin(self, proposal: _Proposal, now_ms: int, after: _Write | None = None) -> None:
+        """Publish the first part of a proposal, or the part that follows `after`."""
+        part, size = (0, self.part_bytes) if after is None else (after.record.part + 1, after.part_bytes)
+        record = Record(
+            proposal.kind,
+            self.replay.term + (proposal.kind == RecordKind.CLAIM),
+            self._random.randrange(FOREIGN_ID + 1, 2**64),
+            self.replay.last_id,
+            proposal.data[part * size : (part + 1) * size],
+            part,
+            max(1, math.ceil(len(proposal.data) / size)),
+        )
+        self._write = _Write(proposal, record, size, now_ms, self._reads)
+        self._reads = []
+        self._publish(self._write, now_ms)
+
+    def _publish(self, write: _Write, now_ms: int) -> None:
+        write.open_attempts += 1
+        write.resend_ms = now_ms + RESEND_MS + len(write.record.data) // _SLOWEST_BYTES_PER_MS
+        self.actions.append(Publish(write.record, self.replay.sequence))
+
+    def _in_flight(self, record_id: int) -> _Write | None:
+        return self._write if self._write is not None and self._write.record.id == record_id else None
+
+    def acknowledged(self, record_id: int, sequence: int, now_ms: int) -> None:
+        """Handle the response that NATS has stored a message of this node. Raises LogLost."""
+        if (write := self._in_flight(record_id)) is not None:
+            if sequence != self.replay.sequence + 1:
+                raise LogLost(f"NATS stored entry {self.replay.sequence + 1} at sequence {sequence}")
+            self.received(sequence, write.record, now_ms)
+
+    def refused(self, record_id: int, why: Refusal, reason: str, now_ms: int) -> None:
+        """Handle the failure of one attempt to publish."""
+        if (write := self._in_flight(record_id)) is None:
+            return
+        write.open_attempts -= why != "unknown"
+        write.resend_ms = min(write.resend_ms, now_ms + RETRY_MS)
+        self.refusal = reason
+        if why == "sequence":
+            self._must_fetch = True
+            self._fetch(now_ms)
+        elif why == "full" and not write.open_attempts and write.record.kind != RecordKind.CLAIM:
+            self._write = None
+            self._answer(write.reads, -1)
+            self._report(write.proposal, DiskFull(f"{reason}: give JetStream more storage"))
+            self._continue(now_ms)
+
+    def _report(self, proposal: _Proposal, result: Proposed | BaseException) -> None:
+        if proposal.done is not None:
+            self.actions.append(Outcome(proposal.done, result))
+
+    # -- following -------------------------------------------------------------------------------
+
+    def received(self, sequence: int, record: Record | None, now_ms: int) -> None:
+        """Handle a stored message, which may arrive late, early or twice. Raises LogLost."""
+        replay = self.replay
+        self.known = max(self.known, sequence)
+        if sequence == replay.sequence:
+            replay.compare_last(record)
+        if sequence != replay.sequence + 1:
+            self._fetch(now_ms)
+            return
+        entries = replay.add(record)
+        write, self._write = self._write, None
+        self.refusal = None
+        if self._fetch_ms > now_ms + RETRY_MS:  # a response that is still arriving must not time out
+            self._fetch_ms = max(self._fetch_ms, now_ms + FETCH_MS)
+        current = record if record is not None and record.term == replay.term else None
+        if current is not None:
+            self._note_activity(current, now_ms)
+        if write is not None and current is not None and current.id == write.record.id:
+            self._stored(write, now_ms)
+        else:
+            self._displaced(write, current)
+        if entries:
+            self.actions.append(Committed(entries))
+        self._continue(now_ms)
+
+    def _note_activity(self, record: Record, now_ms: int) -> None:
+        self._heard_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
+        if record.kind == RecordKind.RELEASE:
+            self._released_term = record.term
+            if record.data in {b"", self.node_id.encode()}:
+                self._claim_ms = now_ms
+
+    def _stored(self, write: _Write, now_ms: int) -> None:
+        record, replay = write.record, self.replay
+        self._lease_ms = write.began_ms + LEASE_MS
+        self._answer(write.reads, replay.sequence - 1 - record.part)
+        if record.part + 1 < record.parts:
+            self._begin(write.proposal, now_ms, write)
+            return
+        self._report(write.proposal, Proposed(replay.sequence - record.part, replay.term))
+        if record.kind == RecordKind.CLAIM:
+            self.serves = True
+            self._send_heartbeat(now_ms)
+        elif record.kind == RecordKind.RELEASE:
+            self._claim_ms = self._after_silence(now_ms) + SPREAD_MS  # the other nodes go first
+            self._step_down()
+
+    def _displaced(self, write: _Write | None, record: Record | None) -> None:
+        """Handle a message that this node does not have in flight. `record` is None if the message is skipped."""
+        if write is not None:
+            self._answer(write.reads, -1)
+            self._report(write.proposal, Superseded(self.replay.term))
+        self._supersede_queued()
+        if record is not None:
+            self._step_down()
+
+    def _fetch(self, now_ms: int) -> None:
+        if now_ms >= self._fetch_ms and (self._must_fetch or self.known > self.replay.sequence):
+            self._fetch_ms = now_ms + self._fetch_timeout_ms
+            self._fetch_timeout_ms = min(2 * self._fetch_timeout_ms, FETCH_MAX_MS)
+            self.actions.append(Fetch(self.replay.sequence + 1))
+
+    def fetched(self, now_ms: int, *, more: bool) -> None:
+        """Handle the end of a response to `Fetch`. `more` says that it brought entries, so others may follow."""
+        self._must_fetch = more
+        self._fetch_ms, self._fetch_timeout_ms = now_ms + (0 if more else RETRY_MS), FETCH_MS
+        self._fetch(now_ms)
+
+    # -- reads -----------------------------------------------------------------------------------
+
+    def read(self, done: Callable[[int], None], now_ms: int, *, confirmed: bool) -> None:
+        """Request a read index. It needs a message that is published from now on, or a lease unless `confirmed`."""
+        if self.serves:
+            self._reads.append(_Read(done, confirmed, now_ms + READ_MS))
+            self._continue(now_ms)
+        else:
+            self.actions.append(ReadIndex(done, -1))
+
+    @property
+    def needs_barrier(self) -> bool:
+        """Whether reads are waiting for a message, and none is in flight."""
+        return bool(self._reads) and self._write is None and self.serves
+
+    def append_barrier(self, now_ms: int) -> None:
+        """Append a barrier, if it is still needed."""
+        if self.needs_barrier:
+            self._begin(_Proposal(RecordKind.BARRIER, b""), now_ms)
+
+    def _answer(self, reads: list[_Read], index: int) -> None:
+        self.actions.extend(ReadIndex(read.done, index) for read in reads)
+        reads.clear()

@@ -1,0 +1,166 @@
+"""The format of the messages in the stream, and the rules that turn them into log entries. There is no I/O here.
+
+An entry's index is its sequence in the stream. Messages that the state machine does not need become no-op entries, so
+the indexes have no gaps.
+"""
+
+from __future__ import annotations
+
+import struct
+from enum import IntEnum
+from typing import Final
+
+import msgspec
+
+from shoal.errors import StorageError
+from shoal.raft.log import Kind
+from shoal.raft.messages import Entry
+
+_MAGIC: Final = b"\xffshoal"
+_FORMAT: Final = 1
+_HEADER: Final = struct.Struct(">6sBBQQQII")
+UNKNOWN_ID: Final = 0
+"""Stands for the id of a message that was purged before this node could read it."""
+FOREIGN_ID: Final = 1
+"""Stands for the id of a message that another program published."""
+
+
+class LogLost(StorageError):
+    """The stream no longer holds the log that this node has applied."""
+
+    def __init__(self, detail: str) -> None:
+        super().__init__(
+            f"{detail}. This node's data is untouched, and may be the only copy of some events: keep its data "
+            "directory, and see docs/scale.md for how to recover"
+        )
+
+
+class RecordKind(IntEnum):
+    """The type of a message. The numbers are stored in the stream, so never reuse one."""
+
+    ENTRY = 1
+    CONFIGURATION = 2
+    CLAIM = 3
+    """Begins a term. The data is the id of its leader."""
+    RELEASE = 4
+    """Ends a term. The data is the id of the node that should lead next, if one was chosen."""
+    BARRIER = 5
+    """Proves that its writer is still the leader."""
+    COPY = 6
+    """Describes a copy of the databases in the object store."""
+
+
+class Record(msgspec.Struct, frozen=True, gc=False):
+    """One message of the stream. `id` is random, and `previous` is the id of the message before it.
+
+    Data that is too large for one message is split into `parts` consecutive records.
+    """
+
+    kind: RecordKind
+    term: int
+    id: int
+    previous: int = UNKNOWN_ID
+    data: bytes = b""
+    part: int = 0
+    parts: int = 1
+
+
+def encode(record: Record) -> bytes:
+    """Return the body of the record's message."""
+    fields = (record.kind, record.term, record.id, record.previous, record.part, record.parts)
+    return _HEADER.pack(_MAGIC, _FORMAT, *fields) + record.data
+
+
+def decode(body: bytes) -> Record | None:
+    """Return the record in a message, or None if another program published it. Raises StorageError."""
+    if not body.startswith(_MAGIC):
+        return None
+    try:
+        _, version, kind, term, record_id, previous, part, parts = _HEADER.unpack_from(body)
+        if version == _FORMAT and part < parts:
+            return Record(RecordKind(kind), term, record_id, previous, body[_HEADER.size :], part, parts)
+    except (struct.error, ValueError):
+        pass  # reported below
+    raise StorageError("the stream has a message in an unknown format: install the release that wrote it")
+
+
+def headers(stream: str, expected: int) -> dict[str, str]:
+    """Return the headers with which NATS stores a message only directly after the sequence `expected`."""
+    return {"Nats-Expected-Stream": stream, "Nats-Expected-Last-Sequence": str(expected)}
+
+
+_ENTRY_KINDS: Final = {RecordKind.ENTRY: Kind.NORMAL, RecordKind.CONFIGURATION: Kind.CONFIGURATION}
+
+
+def _yields(record: Record | None, entry: Entry) -> bool:
+    """Whether `entry` can stand at the index of `record`."""
+    if record is None or record.term < entry.term or record.kind not in _ENTRY_KINDS or record.part:
+        return entry.kind == Kind.NO_OP
+    if entry.kind == Kind.NO_OP:
+        return record.parts > 1  # the other parts never arrived
+    return entry.data.startswith(record.data)
+
+
+class Replay:
+    """Turns the messages after entry `index` into entries. Every node gets the same entries, wherever it begins.
+
+    An entry in several parts takes the index of its first part, and is returned when its last part has arrived. A node
+    that restarts between two parts therefore already has the entry.
+    """
+
+    def __init__(self, index: int, term: int) -> None:
+        self.sequence = index
+        """The sequence of the last message that was read."""
+        self.term = term
+        self.last_id = UNKNOWN_ID
+        self._parts: list[bytes] = []
+
+    @property
+    def index(self) -> int:
+        """The index of the last entry that was returned."""
+        return self.sequence - len(self._parts)
+
+    def compare_last(self, record: Record | None, entry: Entry | None = None) -> None:
+        """Check the message at `sequence`. `entry` is what this node made of it before a restart. Raises LogLost."""
+        found = FOREIGN_ID if record is None else record.id
+        same = self.last_id in {UNKNOWN_ID, found} and (record is None or record.term <= self.term)
+        if not same or (entry is not None and not _yields(record, entry)):
+            raise self._differs()
+        self.last_id = found
+
+    def add(self, record: Record | None) -> list[Entry]:
+        """Read the next message, and return the entries that are now complete. Raises LogLost."""
+        if record is None or record.term < self.term:
+            return self._skip(FOREIGN_ID if record is None else record.id)
+        linked = record.previous == self.last_id or UNKNOWN_ID in {record.previous, self.last_id}
+        if not linked or record.term != self.term + (record.kind == RecordKind.CLAIM):
+            raise self._differs()
+        if record.part not in {0, len(self._parts)}:
+            return self._skip(record.id)
+        entries = self._release_parts() if record.part == 0 else []
+        self.sequence += 1
+        self.term, self.last_id = record.term, record.id
+        self._parts.append(record.data)
+        if len(self._parts) == record.parts:
+            entries.extend(self._release_parts(record.kind))
+        return entries
+
+    def _skip(self, record_id: int) -> list[Entry]:
+        self.sequence += 1
+        self.last_id = record_id
+        self._parts.append(b"")
+        return self._release_parts()
+
+    def _release_parts(self, kind: RecordKind | None = None) -> list[Entry]:
+        """Return an entry for each part that is held. They are no-ops, unless `kind` says what the parts make up."""
+        entries = [Entry(index + 1, self.term, Kind.NO_OP) for index in range(self.index, self.sequence)]
+        if kind is not None and kind in _ENTRY_KINDS:
+            entries[0] = Entry(entries[0].index, self.term, _ENTRY_KINDS[kind], b"".join(self._parts))
+        self._parts = []
+        return entries
+
+    def _differs(self) -> LogLost:
+        return LogLost(
+            f"the stream differs from this node's log at entry {self.sequence}: NATS has lost entries, or the "
+            "stream was replaced"
+        )
