@@ -10,7 +10,14 @@ import msgspec
 
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
-from shoal.consensus.log_io import read_start, require_only_member, write_first_configuration
+from shoal.consensus.log_io import (
+    read_start,
+    require_only_member,
+    write_first_configuration,
+    write_sole_voter,
+)
+from shoal.errors import ConfigError
+from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import Member
 from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
@@ -40,12 +47,18 @@ class Resources(msgspec.Struct, frozen=True):
 
 
 async def open_raft(resources: Resources) -> RaftDriver:
-    """Create the Raft adapter from the journal. A standalone node with an empty journal becomes the only member."""
+    """Create the Raft adapter from the journal. A standalone node becomes the only member if there is none."""
     config, own, opened, worker = resources.config, resources.own, resources.opened, resources.journal_worker
     journal, clock = opened.journal, resources.dependencies.clock
+    if config.mode == "jetstream":
+        raise ConfigError("mode", 'start a node of the mode "jetstream" with shoald, and use `shoal.connect`')
     if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
         alone = [Member(own.node_id, own.incarnation)]
         await run_job(worker, partial(write_first_configuration, journal, alone))
+    elif config.mode == "single" and not journal.configuration.members:
+        # This was a cache until an operator removed its marker, to rescue the data of a lost JetStream stream.
+        mark = resources.dependencies.entropy(MARK_BYTES)
+        await run_job(worker, partial(write_sole_voter, journal, own, journal.last_term, mark))
     start = await run_job(worker, partial(read_start, journal, opened.applied))
     core = RaftNode(own, start, journal.hard_state, random=resources.random, now_ms=clock.monotonic_ms())
     if config.mode == "single":

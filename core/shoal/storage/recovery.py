@@ -168,7 +168,8 @@ def _is_cache(config: Config, files: Files) -> bool:
             raise ConfigError(
                 "mode",
                 f"{data_dir} is the cache of a log in JetStream: start it with --mode jetstream, or choose another "
-                "--data-dir",
+                f"--data-dir. If that log is lost, copy the directory, delete the file {CACHE} in the copy, and start "
+                "a single node on the copy",
             )
         return False
     owner = (config.cluster_id or "").encode() + b"\n"
