@@ -216,11 +216,12 @@ class Copies:
     async def purge_below(self, index: int) -> None:
         """Remove the entries below `index` from the log. Raises Unavailable if this node has not applied that entry."""
         # NATS would accept a number beyond the end of the log, delete everything, and skip the numbers in between.
-        if not 0 < index <= self._node.engine.applied_index:
+        if index > self._node.engine.applied_index:
             raise Unavailable(
                 f"the log cannot be purged below entry {index}, which this node has not applied"
             )
-        await self._connection.api(f"STREAM.PURGE.{self._connection.names.stream}", {"seq": index})
+        if index > 1:  # for NATS, 0 and 1 mean all messages
+            await self._connection.api(f"STREAM.PURGE.{self._connection.names.stream}", {"seq": index})
 
     def _spare_bytes(self) -> int:
         storage = self._node.config.storage

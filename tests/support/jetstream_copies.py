@@ -1,0 +1,71 @@
+"""In-process nodes on JetStream whose copies are made by the test."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from msgspec import structs
+
+from shoal.config import Config, load
+from shoal.jetstream.connection import Connection, connect
+from shoal.jetstream.copies import Copies
+from shoal.jetstream.service import JetStreamNode
+from shoal.node.node import Dependencies, Node
+from tests.support.fixtures.nodes import small
+from tests.support.waiting import until
+
+
+class Log:
+    """One cluster's log. `connection` belongs to the test, and not to any node."""
+
+    connection: Connection
+
+    def __init__(self, urls: Sequence[str], directory: Path) -> None:
+        self.urls = ",".join(urls)
+        self.cluster_id = f"copies-{os.urandom(4).hex()}"
+        self.directory = directory
+
+    def config(self, name: str, **nats: Any) -> Config:
+        """The configuration of the node `name`."""
+        given = {"mode": "jetstream", "cluster_id": self.cluster_id, "node_id": name}
+        loaded = load({**given, "nats.servers": self.urls, "nats.sync_interval": "always"}, {}, None)
+        return structs.replace(
+            small(self.directory / name), **given, nats=structs.replace(loaded.nats, **nats)
+        )
+
+    @asynccontextmanager
+    async def node(
+        self, name: str, *, leads: bool = True, dependencies: Dependencies | None = None, **nats: Any
+    ) -> AsyncIterator[Node]:
+        """Run a node, and wait until it has its stores and, if wanted, leads."""
+        async with await JetStreamNode.open(self.config(name, **nats), dependencies=dependencies) as running:
+            await running.start()
+            node = running.node
+            await until(lambda: "main" in node.stores and (node.leads or not leads), poll_s=0.002)
+            yield node
+
+    def copies(self, node: Node) -> Copies:
+        """Makes copies of `node` over the test's connection."""
+        return Copies(node, self.connection, node.consensus.record_copy)
+
+    async def folders(self) -> set[str]:
+        """The folders that have chunks in the bucket."""
+        names = self.connection.names
+        request = {"subjects_filter": f"{names.objects}.C.>"}
+        info = await self.connection.api(f"STREAM.INFO.{names.bucket_stream}", request)
+        return {subject.split(".")[-1].split("_")[0] for subject in info["state"].get("subjects", ())}
+
+
+@asynccontextmanager
+async def new_log(urls: Sequence[str], directory: Path) -> AsyncIterator[Log]:
+    """A log with a new cluster id. Its streams do not exist yet."""
+    log = Log(urls, directory)
+    log.connection = await connect(log.config("test"), "test")
+    try:
+        yield log
+    finally:
+        await log.connection.close()
