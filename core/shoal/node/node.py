@@ -390,6 +390,11 @@ class Node:
         return self.leadership.serves
 
     @property
+    def engine(self) -> Engine:
+        """The databases. Only the writer thread may use their connections."""
+        return self._engine
+
+    @property
     def journal_worker(self) -> Worker:
         """The thread that writes the journal. It is exposed so that a monitor can detect a hang."""
         return self._threads.journal
