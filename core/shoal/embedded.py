@@ -70,11 +70,11 @@ def open_store(
         async with shoal.open("my_store", data_dir="./data") as store: ...
 
     You can also await the result and call the store's `close` yourself. The store serves no HTTP, and uses the network
-    only if `config` has the mode `cluster`. `config` holds further settings, but its `data_dir` and `stores` are
-    ignored. `means` is for tests: it replaces the node's clock, files and other dependencies.
+    only if `config` has the mode `cluster` or `jetstream`. `config` holds further settings, but its `data_dir` and
+    `stores` are ignored. `means` is for tests: it replaces the node's clock, files and other dependencies.
 
-    An embedded cluster member must be restarted after it receives a Raft snapshot, and cannot restart itself. Use
-    `shoald` if that can happen.
+    An embedded cluster member must be restarted if it falls so far behind that it needs a copy of the databases, and
+    it cannot restart itself. Use `shoald` if that can happen.
 
     Raises ConfigError, and DataDirLocked if this process or another has already opened the directory.
     """
@@ -91,7 +91,7 @@ def open_store(
     )
 
     async def start() -> LocalStore:
-        if settings.mode == "cluster":
+        if settings.mode != "single":
             return await _open_in_cluster(settings, name, means)
         node = await Node.open(settings, dependencies=means)
         store = node.store(name)
@@ -103,9 +103,15 @@ def open_store(
 
 async def _open_in_cluster(config: Config, name: str, means: Dependencies | None) -> LocalStore:
     """Open the store as a member of a cluster. Waits until the cluster has created the store."""
-    from shoal.cluster.cluster_node import ClusterNode
+    member: ClusterNode | JetStreamNode
+    if config.mode == "jetstream":
+        from shoal.jetstream.service import JetStreamNode
 
-    member = await ClusterNode.open(config, dependencies=means)
+        member = await JetStreamNode.open(config, dependencies=means)
+    else:
+        from shoal.cluster.cluster_node import ClusterNode
+
+        member = await ClusterNode.open(config, dependencies=means)
     try:
         await member.start()
         while name not in member.node.stores:

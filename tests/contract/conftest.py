@@ -23,6 +23,7 @@ from shoal.store.api import Store
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import Limits
+from tests.support.servers.jetstream_cluster import jetstream_cluster
 
 StoreFactory = Callable[[Shoald, str], Store]
 
@@ -59,6 +60,14 @@ async def small_page_shoald(tmp_path_factory: pytest.TempPathFactory) -> AsyncIt
     """A server whose pages have fewer events than most callers request."""
     async with Shoald(_config(tmp_path_factory.mktemp("cramped"), Limits(page_events=10))) as running:
         yield running
+
+
+@pytest_asyncio.fixture(scope="session", loop_scope="session")
+async def jetstream_follower(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shoald]:
+    """A node that follows a log in JetStream, so that writes and subscriptions are forwarded through NATS."""
+    async with jetstream_cluster(tmp_path_factory.mktemp("jetstream")) as cluster:
+        await cluster.grow(2, **{"storage.segment_bytes": 16 * 1024 * 1024})
+        yield cluster.up["n2"].shoald
 
 
 def _config(data_dir: Path, limits: Limits) -> Config:
@@ -100,30 +109,38 @@ def small_pages(shoald: Shoald, name: str) -> Store:
     return http(shoald, name)
 
 
-FACTORIES: tuple[StoreFactory, ...] = (embedded, http, small_pages)
+def jetstream(shoald: Shoald, name: str) -> Store:
+    """A remote store on a follower in the mode `jetstream`."""
+    return http(shoald, name)
 
 
-@pytest_asyncio.fixture(params=FACTORIES, ids=lambda factory: factory.__name__, loop_scope="session")
-async def store(
-    request: pytest.FixtureRequest, shoald: Shoald, small_page_shoald: Shoald
-) -> AsyncIterator[Store]:
+FACTORIES = (embedded, http, small_pages, pytest.param(jetstream, marks=pytest.mark.soak))
+_SERVERS = {small_pages: "small_page_shoald", jetstream: "jetstream_follower"}
+
+
+@pytest.fixture(params=FACTORIES, ids=lambda factory: factory.__name__)
+def served(request: pytest.FixtureRequest) -> tuple[StoreFactory, Shoald]:
+    """An implementation and its server. This fixture is synchronous, so that it can start just that server."""
+    return request.param, request.getfixturevalue(_SERVERS.get(request.param, "shoald"))
+
+
+@pytest.fixture(params=(*FACTORIES, memory), ids=lambda factory: factory.__name__)
+def any_served(request: pytest.FixtureRequest) -> tuple[StoreFactory, Shoald]:
+    """Like `served`, but includes the in-memory fake."""
+    return request.param, request.getfixturevalue(_SERVERS.get(request.param, "shoald"))
+
+
+@pytest_asyncio.fixture(loop_scope="session")
+async def store(served: tuple[StoreFactory, Shoald]) -> AsyncIterator[Store]:
     """An empty store."""
-    async with _new_store(
-        request.param, small_page_shoald if request.param is small_pages else shoald
-    ) as made:
+    async with _new_store(*served) as made:
         yield made
 
 
-@pytest_asyncio.fixture(
-    params=(*FACTORIES, memory), ids=lambda factory: factory.__name__, loop_scope="session"
-)
-async def any_store(
-    request: pytest.FixtureRequest, shoald: Shoald, small_page_shoald: Shoald
-) -> AsyncIterator[Store]:
+@pytest_asyncio.fixture(loop_scope="session")
+async def any_store(any_served: tuple[StoreFactory, Shoald]) -> AsyncIterator[Store]:
     """An empty store of each implementation, including the in-memory fake."""
-    async with _new_store(
-        request.param, small_page_shoald if request.param is small_pages else shoald
-    ) as made:
+    async with _new_store(*any_served) as made:
         yield made
 
 

@@ -92,3 +92,18 @@ def test_shared_tokens_have_a_size_limit_that_never_blocks_a_revocation(
     assert shared_tokens.fitting(full.tokens, many) == []
     after = change(full, ChangeTokens([], [each.id for each in many]), 2)
     assert after == SharedTokens(2, (), tuple(each.id for each in many[-3:]))
+
+
+def test_an_old_token_file_cannot_bring_back_a_token_whose_revocation_is_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(shared_tokens, "REVOKED_MAX", 2)
+    away, seeded = ModelNode(), ModelNode()
+    shared = change(SharedTokens(), ChangeTokens([token(0)], []), 1)
+    away.poll(shared)
+    seeded.held = [token(0)]
+    shared = change(shared, ChangeTokens([], [token(number).id for number in range(3)]), 2)
+    for node in (away, seeded):
+        assert (node.poll(shared), node.held) == (ChangeTokens([], []), [])
+        node.held = [token(9)]
+        assert node.poll(shared) == ChangeTokens([token(9)], [])

@@ -26,6 +26,8 @@ from shoal.node.shared_clock import SharedClock
 ALIVE_MS: Final = 2_500
 LISTED_MS: Final = 20_000
 """How long a silent node stays in the list. Nodes may be thrown away, so nobody waits for one to come back."""
+REMEMBERED_MS: Final = 3_600_000
+"""How long alarms see a node that fell silent without shutting down."""
 NODES_MAX: Final = 1_024
 OUTBOX_BYTES: Final = 32 * 1024 * 1024
 _SEGMENT_BYTES: Final = 64 * 1024
@@ -58,6 +60,8 @@ class _Presence(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 class _Leaving(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The sender is shutting down."""
+
+    node_id: str
 
 
 class _Seen(NamedTuple):
@@ -99,10 +103,11 @@ class Peers:
 
     # -- the list of nodes -----------------------------------------------------------------------
 
-    def listed(self) -> dict[str, Status]:
-        """Return the latest status of each other node by its id, including nodes that fell silent recently."""
+    def listed(self, within_ms: int | None = None) -> dict[str, Status]:
+        """Return the latest status of each other node that was heard recently, by its id."""
+        since_ms = self._clock.monotonic_ms() - (within_ms or LISTED_MS)
         oldest_first = sorted(self._seen.values(), key=lambda seen: seen.at_ms)
-        return {seen.status.node_id: seen.status for seen in oldest_first}
+        return {seen.status.node_id: seen.status for seen in oldest_first if seen.at_ms > since_ms}
 
     def address_of(self, node_id: str) -> str | None:
         """Return the address of the process that runs as `node_id`, or None if no such process is alive."""
@@ -124,8 +129,8 @@ class Peers:
         self.announce()
         for tunnel in list(self._tunnels.values()):
             tunnel.tick()
-        self._seen = {key: seen for key, seen in self._seen.items() if now_ms - seen.at_ms < LISTED_MS}
-        alive = {seen.status.node_id for seen in self._seen.values() if now_ms - seen.at_ms < ALIVE_MS}
+        self._seen = {key: seen for key, seen in self._seen.items() if now_ms - seen.at_ms < REMEMBERED_MS}
+        alive = set(self.listed(ALIVE_MS))
         now, about = (
             {"system_time": telemetry.system_time()},
             {"store_id": "*", "member_count": len(alive) + 1},
@@ -140,7 +145,7 @@ class Peers:
     def _on_presence(self, sender: str, presence: _Presence) -> None:
         now_ms, status = self._clock.monotonic_ms(), presence.status
         if sender not in self._seen and len(self._seen) >= NODES_MAX:
-            return
+            del self._seen[min(self._seen, key=lambda address: self._seen[address].at_ms)]
         self._seen[sender] = _Seen(status, now_ms)
         if presence.time is None:
             self._send(sender, _Presence(self._status(), presence.asked_ms, self._clock.time_message()))
@@ -198,7 +203,8 @@ class Peers:
         if isinstance(message, Segment):
             self._on_segment(sender, message)
         elif isinstance(message, _Leaving):
-            self._seen.pop(sender, None)
+            name = message.node_id  # this also forgets earlier runs of that node
+            self._seen = {key: seen for key, seen in self._seen.items() if seen.status.node_id != name}
         elif sender != self._address:
             self._on_presence(sender, message)
 
@@ -231,5 +237,5 @@ class Peers:
     async def leave(self) -> None:
         """End all tunnels, and tell the others that this node is gone."""
         self._end_tunnels()
-        self._send(_EVERYONE, _Leaving())
+        self._send(_EVERYONE, _Leaving(self._status().node_id))
         await self._publish()

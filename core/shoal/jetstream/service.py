@@ -22,7 +22,7 @@ from shoal.jetstream.driver import JetStreamDriver
 from shoal.jetstream.durability import ServerChecks
 from shoal.jetstream.forwarding import CommandReceiver, CommandSender, TunnelSessions
 from shoal.jetstream.identity import open_stream
-from shoal.jetstream.peers import Peers, Status
+from shoal.jetstream.peers import REMEMBERED_MS, Peers, Status
 from shoal.jetstream.tunnel import Signal
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Dependencies, Node
@@ -263,7 +263,10 @@ class JetStreamNode:
         }
 
     def view(self) -> dict[str, Any]:
-        """The body of `GET /v1/cluster`. The quorum is one node, because NATS replicates the log."""
+        """The body of `GET /v1/cluster`. The quorum is one node, because NATS replicates the log.
+
+        `lost` names the nodes that crashed and are no longer listed. Only the alarms use it.
+        """
         info, leader, obstacle = self.node.info(), self._driver.leader, self.obstacle()
         members = [
             {
@@ -288,6 +291,7 @@ class JetStreamNode:
             "quorum": {"size": 1, "alive": alive, "margin": alive - 1},
             "last_index": info["commit_index"],
             "last_term": info["term"],
+            "lost": list(self._peers.listed(REMEMBERED_MS).keys() - self._peers.listed().keys()),
             "met": [],
             "removed": False,
             "conflict": twice if self.address_of(self._id) else "",

@@ -486,7 +486,9 @@ class ClusterMembers:
         self._ask_member = ask_member
 
     def responding(self) -> dict[str, bool]:
-        return {member["id"]: member["alive"] for member in self._cluster.view()["members"]}
+        view = self._cluster.view()
+        lost = dict.fromkeys(view.get("lost", ()), False)
+        return lost | {member["id"]: member["alive"] for member in view["members"]}
 
     async def disk_percent(self, node_id: str) -> float | None:
         if self._ask_member is None or node_id == self._cluster.view()["node_id"]:

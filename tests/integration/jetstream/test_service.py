@@ -1,0 +1,268 @@
+"""Complete nodes on one NATS server: everything works through a follower, and nodes may come and go."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import closing
+from random import Random
+
+import pytest
+import pytest_asyncio
+
+pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
+
+import shoal
+from shoal import ANY_VERSION, NewEvent
+from shoal.cluster import token_sync
+from shoal.jetstream import peers, service
+from shoal.security.token_record import load_record
+from shoal.storage.transfer.backup_file import BackupFile
+from tests.support.fakes.device_sender import Sender
+from tests.support.fakes.output_target import set_output
+from tests.support.fixtures import tokens
+from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
+from tests.support.fixtures.backups import restored
+from tests.support.fixtures.http_node import configured, running_node
+from tests.support.servers.jetstream_cluster import jetstream_cluster
+from tests.support.servers.mosquitto import Mosquitto
+from tests.support.servers.nats import nats_servers
+from tests.support.waiting import TIMEOUT_S, until
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _quick_polls():
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(token_sync, "POLL_S", 0.02)
+        hurry(patch)
+        yield
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def three(tmp_path_factory):
+    async with jetstream_cluster(tmp_path_factory.mktemp("three")) as made:
+        await made.grow(3)
+        yield made
+
+
+@pytest.fixture
+def follower(three):
+    return next(each.http for each in three.up.values() if not each.node.node.leads)
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def cluster(tmp_path):
+    async with jetstream_cluster(tmp_path) as made:
+        yield made
+
+
+async def eventually(node, path, holds, **settings):
+    """Repeat a GET request until its reply satisfies `holds`."""
+    async with asyncio.timeout(TIMEOUT_S):
+        while not holds(reply := await node.call("GET", path, **settings)):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+    return reply
+
+
+def has_events(reply):
+    return reply.status == 200 and reply.json["events"]
+
+
+async def test_an_append_through_any_node_is_read_on_every_node(three):
+    for number, each in enumerate(three.up.values()):
+        assert (await each.http.append("orders", number)).status == 201
+    for each in three.up.values():
+        reply = await each.http.call("GET", "/v1/streams/orders?consistency=linearizable")
+        assert [event["data"] for event in reply.json["events"]] == [0, 1, 2]
+
+
+async def test_appends_and_pulls_larger_than_a_nats_message_are_forwarded(follower):
+    node, texts = await follower.fresh(), [Random(n).randbytes(200_000).hex() for n in range(6)]
+    assert (await node.call("PUT", "/v1/subscriptions/s", {"type": "all"})).status == 201
+    assert (await node.append("large", *texts)).status == 201
+    received = []
+    while len(received) < len(texts):
+        events = (await node.call("POST", "/v1/subscriptions/s/pull", {"count": 6})).json["events"]
+        received += [event["data"] for event in events]
+        acked = await node.call("POST", "/v1/subscriptions/s/ack", {"leases": [e["lease"] for e in events]})
+        assert acked.status in {200, 204}
+    assert received == texts
+
+
+async def test_a_pushed_subscription_is_forwarded_and_ends_at_the_leader_with_its_client(three, follower):
+    node = await follower.fresh()
+    leader = next(each.node for each in three.up.values() if each.node.node.leads)
+    await node.call("PUT", "/v1/subscriptions/s", {"type": "all"})
+    url = f"{node.url}/v1/stores/{node._store}/subscriptions/s/events"
+    async with node.session.get(url, headers={"Accept": "text/event-stream"}) as response:
+        await node.append("live", "hello")
+        await response.content.readuntil(b"hello")
+        response.close()
+    await until(lambda: leader.peer_http._in_flight == 0, poll_s=0.01)
+
+
+async def test_alarms_see_events_and_every_node(follower):
+    async with webhook() as hook:
+        await set_alarm(follower, "full", {"kind": "disk", "above": 0})
+        assert [each["subject"] for each in await shown(follower, "full", "firing")] == ["n1", "n2", "n3"]
+        await set_alarm(follower, "hot", HOT, hook.url)
+        await measure(follower, "oven", 31)
+        assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
+    for name in ("full", "hot"):
+        await follower.call("DELETE", f"/v1/alarms/{name}")
+
+
+async def test_a_microcontroller_stores_each_record_once(follower):
+    pump = await Sender(follower, "pump").register()
+    assert await pump.send(1, 2) == (200, 2)
+    assert await pump.send(1, 2, 3) == (200, 3)
+    assert await pump.stored() == [1, 2, 3]
+
+
+async def test_an_output_sends_events_to_a_board(follower, tmp_path):
+    node = await follower.fresh()
+    async with running_node(tmp_path) as board:
+        await set_output(node, f"shoal+{board.url}")
+        await node.append("readings", 7)
+        assert (await eventually(board, "/v1/events", has_events)).json["events"][0]["data"] == 7
+        await node.call("DELETE", "/v1/outputs/out")
+
+
+@pytest.mark.soak
+async def test_an_input_stores_mqtt_messages(follower):
+    from paho.mqtt.publish import single
+
+    node = await follower.fresh()
+    with closing(Mosquitto()) as broker:
+        broker.start()
+        await asyncio.to_thread(single, "a", "7", 1, retain=True, hostname="127.0.0.1", port=broker.port)
+        assert (await node.call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["a"]})).status == 200
+        await eventually(node, "/v1/events", has_events)
+        await node.call("DELETE", "/v1/inputs/home")
+
+
+async def test_a_backup_restores_to_a_board(follower, tmp_path):
+    await follower.append("kept", 1)
+    await asyncio.to_thread((tmp_path / "backup").write_bytes, (await follower.call("GET", "/v1/backup")).body)
+    await restored([BackupFile(tmp_path / "backup")], tmp_path / "board")
+    async with running_node(tmp_path / "board") as board:
+        assert has_events(await board.call("GET", "/v1/streams/kept"))
+
+
+async def test_the_status_shows_the_running_nodes_their_time_and_the_level(three, follower):
+    view = (await follower.call("GET", "/v1/cluster/progress")).json
+    assert {each["id"]: each["url"] for each in view["members"] if each["alive"]} == {
+        name: each.http.url for name, each in three.up.items()
+    }
+    assert (view["role"], view["status"], view["quorum"]["margin"]) == ("leader", "", 2)
+    await eventually(follower, "/v1/cluster/time", lambda reply: all(b["time"] for b in reply.json["boards"]))
+    level = (await follower.call("GET", "/v1/cluster/level")).json
+    assert level["confirmed"] == level["latest"]
+    for path in ("/", "/readyz", "/metrics", "/v1/info", "/v1/health", "/v1/diagnostics"):
+        assert (await follower.call("GET", path)).status == 200, path
+
+
+@pytest.mark.parametrize("what", ["join", "leave", "promote", "accept", "recover"])
+async def test_a_change_of_members_is_refused_with_advice(follower, what):
+    body = {"node_id": "n1"} | ({"cluster_id": "c"} if what == "recover" else {})
+    reply = await follower.call("POST", f"/v1/cluster/{what}", body)
+    assert reply.code == "invalid-request"
+    assert "runs on JetStream" in reply.json["detail"]
+
+
+async def test_leadership_is_transferred_to_the_named_node(three, follower):
+    name = (await follower.call("GET", "/v1/cluster")).json["node_id"]
+    assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n9"})).status == 400
+    assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": name})).json["leader"] == name
+    await until(lambda: three.up[name].node.node.leads, poll_s=0.01)
+    assert (await follower.append("after", 1)).status == 201
+
+
+async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster, monkeypatch):
+    first = await cluster.start("n1")
+    kept, revoked = [await tokens.add(cluster.directory / "n1", "admin") for _ in range(2)]
+    await until(lambda: len(first.node.node.shared_tokens.tokens) == 2, poll_s=0.01)
+    (cluster.directory / "stale").mkdir()
+    shutil.copy(cluster.directory / "n1/tokens.json", cluster.directory / "stale")
+    await tokens.revoke(cluster.directory / "n1", revoked)
+    await until(lambda: first.node.node.shared_tokens.revoked, poll_s=0.01)
+
+    allowed, catch_up = asyncio.Event(), token_sync.TokenSync._catch_up
+
+    async def delayed(sync):
+        await allowed.wait()
+        await catch_up(sync)
+
+    monkeypatch.setattr(token_sync.TokenSync, "_catch_up", delayed)
+    monkeypatch.setattr(service, "START_S", 0)
+    nodes = [(await cluster.start(name, ready=False)).http for name in ("empty", "stale")]
+
+    async def statuses(node):
+        headers = ({}, tokens.bearer(revoked), tokens.bearer(kept))
+        return [(await node.call("GET", "/v1/info", headers=each)).status for each in headers]
+
+    await until(lambda: load_record(cluster.directory / "n1").waits_for == ("empty", "stale"), poll_s=0.01)
+    for node in nodes:
+        assert await statuses(node) == [503, 503, 503]
+        assert [(await node.call("GET", path)).status for path in ("/livez", "/readyz")] == [200, 503]
+    allowed.set()
+    for node in nodes:
+        await eventually(node, "/readyz", lambda reply: reply.status == 200)
+        assert await statuses(node) == [401, 401, 200]
+    await until(lambda: not load_record(cluster.directory / "n1").waits_for, poll_s=0.01)
+
+
+@pytest.mark.soak
+async def test_every_node_can_be_thrown_away(cluster):
+    first, second = await cluster.grow(2)
+    await first.http.append("orders", 1)
+    await cluster.stop("n1")
+    assert (await second.http.append("orders", 2)).status == 201
+    assert [each["id"] for each in second.node.view()["members"]] == ["n2"]
+    await cluster.stop("n2")
+    config = configured(cluster.directory / "n3", cluster.settings)
+    async with shoal.open(data_dir=config.data_dir, config=config) as store:
+        await store.streams.append("orders", ANY_VERSION, [NewEvent("t", 3)])
+    third = await cluster.start("n4")
+    assert [each["data"] for each in (await third.http.call("GET", "/v1/events")).json["events"]] == [1, 2, 3]
+
+
+@pytest.mark.soak
+async def test_a_silent_node_leaves_the_list_but_its_alarm_keeps_firing(cluster, monkeypatch):
+    first, second = await cluster.grow(2)
+    monkeypatch.setattr(second.node._peers, "_send", lambda *_: False)
+    monkeypatch.setattr(peers, "LISTED_MS", 1)
+    await until(lambda: first.node.address_of("n2") is None, poll_s=0.05)
+    assert [each["id"] for each in first.node.view()["members"]] == ["n1"]
+    await set_alarm(first.http, "down", {"kind": "away"})
+    assert [each["subject"] for each in await shown(first.http, "down", "firing")] == ["n2"]
+
+
+@pytest.mark.soak
+async def test_two_nodes_with_one_id_are_reported_and_lose_nothing(cluster):
+    nodes = [await cluster.start(name, node_id="twin") for name in ("a", "b")]
+    for each in nodes:
+        await eventually(each.http, "/v1/health", lambda reply: "two running nodes" in reply.json["conflict"])
+        assert (await each.http.append("orders", 1)).status == 201
+
+
+@pytest.mark.soak
+async def test_forwarding_resumes_after_nats_was_killed(tmp_path):
+    with nats_servers(tmp_path / "nats", settings="max_payload: 65536") as nats:
+        async with jetstream_cluster(tmp_path, nats.urls) as cluster:
+            nodes = [each.http for each in await cluster.grow(2)]
+            await nodes[1].call("PUT", "/v1/subscriptions/s", {"type": "stream", "selector": "orders"})
+            pull = asyncio.create_task(nodes[1].call("POST", "/v1/subscriptions/s/pull", {"wait_ms": 60_000}))
+            await until(lambda: cluster.up["n1"].node.peer_http._in_flight, poll_s=0.01)
+            nats.servers[0].kill()
+            assert (await asyncio.wait_for(pull, TIMEOUT_S)).status >= 500
+            for node in nodes:
+                assert "NATS" in (await node.call("GET", "/readyz")).json["detail"]
+                assert "NATS" in "".join((await node.call("GET", "/v1/health")).json["problems"])
+            nats.servers[0].start()
+            for node in nodes:
+                await eventually(node, "/readyz", lambda reply: reply.status == 200)
+                assert (await node.append("orders", "x" * 200_000)).status == 201
+                await eventually(node, "/v1/subscriptions/s", lambda reply: reply.status == 200)
