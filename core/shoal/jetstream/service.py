@@ -6,6 +6,7 @@ There is no membership. The cluster consists of the nodes that are running, and 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
@@ -33,6 +34,8 @@ POLL_S: Final = 0.02
 START_S: Final = 5.0
 """How long `start` waits until the node is ready, so that the first request after a normal start succeeds."""
 HAND_OVER_S: Final = 2.0
+
+_log: Final = logging.getLogger("shoal.jetstream")
 
 
 class JetStreamNode:
@@ -159,8 +162,12 @@ class JetStreamNode:
         return [each.node_id for each in others if each.can_lead and self.address_of(each.node_id)]
 
     async def _tick(self) -> None:
+        logged = ""
         while True:
             self._peers.tick()
+            if (conflict := self._conflict()) and conflict != logged:
+                _log.error("%s", conflict)
+            logged = conflict
             if self._applied >= self._target[0]:
                 known = (each.applied_index for each in self._peers.listed().values())
                 self._target = (max([self._driver.known_index, *known]), self.node.clock.monotonic_ms())
@@ -186,7 +193,9 @@ class JetStreamNode:
         """Return an error until this node has the log's tokens. Its own file may lack some, or hold revoked ones."""
         if self._tokens.is_current:
             return None
-        return Unavailable("this node has not yet received the access tokens from the log: try again")
+        cause = self._log_obstacle()
+        why = "try again" if cause is None else cause.detail
+        return Unavailable(f"this node has not yet read the access tokens from the log: {why}")
 
     # -- shoal.http.leader_proxy.Leader ----------------------------------------------------------
 
@@ -231,15 +240,26 @@ class JetStreamNode:
     def _why_leaderless(self) -> Unavailable:
         return self._driver.obstacle() or NoLeader("no leader is known at the moment: try again")
 
+    def _conflict(self) -> str:
+        if self.address_of(self._id) is None:
+            return ""
+        return f"two running nodes have the id {self._id}: start one of them with another --node-id and an empty cache"
+
     def obstacle(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests, or None if it can serve them."""
-        if self._driver.leader is None or self._driver.obstacle() is not None:
+        return self._log_obstacle() or self.token_obstacle()
+
+    def _log_obstacle(self) -> Unavailable | None:
+        leader, follows = self._driver.leader, not self._driver.serves
+        if follows and (conflict := self._conflict()):
+            return Unavailable(conflict)
+        if leader is None or self._driver.obstacle() is not None:
             return self._why_leaderless()
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
             return Unavailable(f"this node is catching up and is {lag_ms / 1000:.0f} s behind", lag_ms=lag_ms)
-        if self._driver.role != "leader" and self.address_of(self._driver.leader) is None:
-            return NoLeader(f"the leader, {self._driver.leader}, does not respond")
-        return self.token_obstacle()
+        if follows and self.address_of(leader) is None:
+            return NoLeader(f"the leader, {leader}, does not respond: try again")
+        return None
 
     def problems(self) -> list[str]:
         """Return what the operator should know about NATS, the log and its copies."""
@@ -282,7 +302,6 @@ class JetStreamNode:
         ]
         alive = sum(bool(each["alive"]) for each in members) if self._connection.client.is_connected else 0
         keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
-        twice = (
             f"two running nodes have the id {self._id}: give one of them another --node-id and data directory"
         )
         return {key: info[key] for key in keys} | {
@@ -294,7 +313,7 @@ class JetStreamNode:
             "lost": list(self._peers.listed(REMEMBERED_MS).keys() - self._peers.listed().keys()),
             "met": [],
             "removed": False,
-            "conflict": twice if self.address_of(self._id) else "",
+            "conflict": self._conflict(),
             "status": "" if obstacle is None else obstacle.detail,
         }
 

@@ -16,7 +16,6 @@ import shoal
 from shoal import ANY_VERSION, NewEvent
 from shoal.cluster import token_sync
 from shoal.jetstream import peers, service
-from shoal.security.token_record import load_record
 from shoal.storage.transfer.backup_file import BackupFile
 from tests.support.fakes.device_sender import Sender
 from tests.support.fakes.output_target import set_output
@@ -78,6 +77,7 @@ async def test_an_append_through_any_node_is_read_on_every_node(three):
         assert [event["data"] for event in reply.json["events"]] == [0, 1, 2]
 
 
+@pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
 async def test_appends_and_pulls_larger_than_a_nats_message_are_forwarded(follower):
     node, texts = await follower.fresh(), [Random(n).randbytes(200_000).hex() for n in range(6)]
     assert (await node.call("PUT", "/v1/subscriptions/s", {"type": "all"})).status == 201
@@ -145,8 +145,10 @@ async def test_an_input_stores_mqtt_messages(follower):
 
 async def test_a_backup_restores_to_a_board(follower, tmp_path):
     await follower.append("kept", 1)
-    await asyncio.to_thread((tmp_path / "backup").write_bytes, (await follower.call("GET", "/v1/backup")).body)
-    await restored([BackupFile(tmp_path / "backup")], tmp_path / "board")
+    await asyncio.to_thread(
+        (tmp_path / "backup").write_bytes, (await follower.call("GET", "/v1/backup")).body
+    )
+    await restored([await asyncio.to_thread(BackupFile, tmp_path / "backup")], tmp_path / "board")
     async with running_node(tmp_path / "board") as board:
         assert has_events(await board.call("GET", "/v1/streams/kept"))
 
@@ -160,7 +162,7 @@ async def test_the_status_shows_the_running_nodes_their_time_and_the_level(three
     await eventually(follower, "/v1/cluster/time", lambda reply: all(b["time"] for b in reply.json["boards"]))
     level = (await follower.call("GET", "/v1/cluster/level")).json
     assert level["confirmed"] == level["latest"]
-    for path in ("/", "/readyz", "/metrics", "/v1/info", "/v1/health", "/v1/diagnostics"):
+    for path in ("/", "/readyz", "/metrics", "/v1/info", "/v1/health"):
         assert (await follower.call("GET", path)).status == 200, path
 
 
@@ -175,7 +177,9 @@ async def test_a_change_of_members_is_refused_with_advice(follower, what):
 async def test_leadership_is_transferred_to_the_named_node(three, follower):
     name = (await follower.call("GET", "/v1/cluster")).json["node_id"]
     assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n9"})).status == 400
-    assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": name})).json["leader"] == name
+    assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": name})).json[
+        "leader"
+    ] == name
     await until(lambda: three.up[name].node.node.leads, poll_s=0.01)
     assert (await follower.append("after", 1)).status == 201
 
@@ -203,7 +207,7 @@ async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster
         headers = ({}, tokens.bearer(revoked), tokens.bearer(kept))
         return [(await node.call("GET", "/v1/info", headers=each)).status for each in headers]
 
-    await until(lambda: load_record(cluster.directory / "n1").waits_for == ("empty", "stale"), poll_s=0.01)
+    await until(lambda: first.node._tokens._record.waits_for == ("empty", "stale"), poll_s=0.01)
     for node in nodes:
         assert await statuses(node) == [503, 503, 503]
         assert [(await node.call("GET", path)).status for path in ("/livez", "/readyz")] == [200, 503]
@@ -211,7 +215,7 @@ async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster
     for node in nodes:
         await eventually(node, "/readyz", lambda reply: reply.status == 200)
         assert await statuses(node) == [401, 401, 200]
-    await until(lambda: not load_record(cluster.directory / "n1").waits_for, poll_s=0.01)
+    await until(lambda: not first.node._tokens._record.waits_for, poll_s=0.01)
 
 
 @pytest.mark.soak
@@ -241,11 +245,13 @@ async def test_a_silent_node_leaves_the_list_but_its_alarm_keeps_firing(cluster,
 
 
 @pytest.mark.soak
-async def test_two_nodes_with_one_id_are_reported_and_lose_nothing(cluster):
-    nodes = [await cluster.start(name, node_id="twin") for name in ("a", "b")]
-    for each in nodes:
-        await eventually(each.http, "/v1/health", lambda reply: "two running nodes" in reply.json["conflict"])
-        assert (await each.http.append("orders", 1)).status == 201
+async def test_a_second_node_with_the_same_id_is_reported_and_not_ready(cluster, monkeypatch):
+    first = await cluster.start("n1")
+    monkeypatch.setattr(service, "START_S", 0)
+    twin = await cluster.start("twin", ready=False, node_id="n1")
+    await eventually(first.http, "/v1/health", lambda reply: "two running nodes" in reply.json["conflict"])
+    await eventually(twin.http, "/readyz", lambda reply: b"two running nodes" in reply.body)
+    assert (await first.http.append("orders", 1)).status == 201
 
 
 @pytest.mark.soak

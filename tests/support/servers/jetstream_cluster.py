@@ -45,7 +45,9 @@ class JetStreamCluster:
         config = configured(self.directory / name, {**self.settings, "node_id": name, **values})
         stack = AsyncExitStack()
         shoald = await stack.enter_async_context(Shoald(config))
-        replica = self.up[name] = Replica(shoald, shoald._cluster, HttpNode(shoald.urls[0], self.session), stack)
+        replica = self.up[name] = Replica(
+            shoald, shoald._cluster, HttpNode(shoald.urls[0], self.session), stack
+        )
         await until(lambda: not ready or replica.node.obstacle() is None, poll_s=0.005)
         return replica
 
