@@ -302,8 +302,6 @@ class JetStreamNode:
         ]
         alive = sum(bool(each["alive"]) for each in members) if self._connection.client.is_connected else 0
         keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
-            f"two running nodes have the id {self._id}: give one of them another --node-id and data directory"
-        )
         return {key: info[key] for key in keys} | {
             "leader": leader,
             "members": members,
