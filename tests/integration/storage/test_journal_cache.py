@@ -244,3 +244,18 @@ async def test_a_long_run_of_empty_entries_is_committed_while_more_are_queued(tm
         node.consensus.take([node.consensus.append(Kind.NO_OP) for _ in range(100)])
         assert await asyncio.to_thread(committed.wait, 30)
         assert max(queued) < 20
+
+
+async def test_a_leader_without_a_lease_asks_the_log_before_a_read(tmp_path):
+    async with caching(tmp_path, []) as node:
+        asked = []
+
+        async def read_index(*, confirmed):
+            asked.append(confirmed)
+            return 0
+
+        node.consensus.read_index = read_index
+        for has_lease, expected in ((True, []), (False, [False])):
+            node.consensus.has_lease = has_lease
+            await node.store("main").streams.read_all(consistency="leader")
+            assert asked == expected
