@@ -8,6 +8,7 @@ from typing import Any
 
 from nats import errors
 from nats.aio.client import Client, Srv
+from nats.aio.transport import TcpTransport
 
 from shoal.base.address import join_address
 from shoal.config import NatsConfig
@@ -23,12 +24,36 @@ class Refused(errors.Error):
         self.reason = reason
 
 
+class _Socket(TcpTransport):
+    """Closes at once. nats-py would wait for ever after a failed TLS handshake, and for a frozen server."""
+
+    def __bool__(self) -> bool:
+        return True  # Otherwise nats-py replaces it before the first connection.
+
+    async def connect_tls(self, *args: Any, **kwargs: Any) -> None:
+        await super().connect_tls(*args, **kwargs)
+        transport = self._io_writer and self._io_writer.transport
+        protocol = transport and transport.get_protocol()
+        if not transport or not protocol:
+            reason = self._io_reader and self._io_reader.exception()
+            raise reason or ConnectionResetError("closed during the TLS handshake")
+        protocol.connection_made(transport)  # Otherwise asyncio logs a warning whenever the server closes.
+
+    def close(self) -> None:
+        if self._bare_io_writer is not None:
+            self._bare_io_writer.transport.abort()
+
+    async def wait_closed(self) -> None:
+        await asyncio.sleep(0)
+
+
 class CheckingClient(Client):
     """nats-py has no public hooks for these changes, so this class overrides private methods."""
 
     def __init__(self, settings: NatsConfig) -> None:
         super().__init__()
         self._settings = settings
+        self._transport = self._socket = _Socket()  # type: ignore[no-untyped-call]
         self._needs_tls = bool(settings.ca_file or settings.cert_file) or any(
             url.startswith("tls:") for url in settings.servers
         )
@@ -38,31 +63,21 @@ class CheckingClient(Client):
 
     async def close(self) -> None:
         """Send what is pending and close, but do not wait long for a server that has stopped reading."""
-        deadline = asyncio.get_running_loop().call_later(1, self._abort)
+        deadline = asyncio.get_running_loop().call_later(1, self._socket.close)
         try:
             with contextlib.suppress(OSError):  # The connection is gone either way.
                 await super().close()
         finally:
             deadline.cancel()
-            self._abort()
-
-    def _abort(self) -> None:
-        writer = getattr(self._transport, "_io_writer", None)
-        if writer is not None:
-            with contextlib.suppress(AttributeError):  # Python 3.11 cannot abort a closed TLS transport.
-                writer.transport.abort()
+            self._socket.close()
 
     async def _connect_to_server(self, s: Srv) -> None:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
             raise asyncio.CancelledError  # Python 3.11's `wait_for` can lose it, and nats-py would try for ever.
-        self._abort()  # nats-py leaves the socket of a failed handshake open.
+        self._socket.close()  # nats-py leaves the socket of a failed handshake open.
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)
-
-    async def _attempt_reconnect(self) -> None:
-        self._abort()  # nats-py would wait until a frozen server has read all that was sent to it.
-        await super()._attempt_reconnect()
 
     async def _process_err(self, err_msg: str) -> None:
         """Report the server's error and reconnect. nats-py would close for good, as when credentials expire."""
@@ -95,6 +110,8 @@ class CheckingClient(Client):
             if not greeting.get("tls_available"):
                 raise ConfigError("nats.servers", f"{self.server} offers no TLS. Give it a certificate")
             greeting["tls_required"] = True
+        if greeting.get("tls_verify") and settings.cert_file is None:
+            raise ConfigError("nats.cert_file", f"{self.server} asks for a client certificate. Set this key")
         if greeting.get("tls_required"):
             self.options["tls"] = await asyncio.to_thread(tls_context, settings)
         if settings.credentials_file is not None:

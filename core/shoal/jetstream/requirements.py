@@ -35,7 +35,7 @@ _KEEPS_EVERYTHING: Final[Document] = {
     "allow_msg_schedules": False,
     "subject_delete_marker_ttl": 0,
     "first_seq": 0,
-    "persist_mode": None,
+    "persist_mode": "default",
     "subject_transform": None,
     "mirror": None,
     "sources": None,
@@ -67,6 +67,7 @@ def bucket_settings(names: Names) -> Document:
 def check_stream(required: Document, replicas: int, actual: Document) -> None:
     """Refuse a stream that has too few replicas or differs from the required settings. Name all differences."""
     # NATS leaves out most settings that are off.
+    actual = {"persist_mode": "default", **actual}
     wrong = [
         f"{key} is {one_line(json.dumps(actual.get(key, False)))} and must be {json.dumps(value)}"
         for key, value in required.items()

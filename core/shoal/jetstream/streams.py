@@ -92,8 +92,7 @@ async def _info(connection: Connection, name: str, patience_s: float = PATIENCE_
 
 async def _create(connection: Connection, required: Document) -> Document:
     name, replicas = required["name"], _replicas(connection)
-    request = {key: value for key, value in required.items() if value}
-    request |= {"num_replicas": replicas, "max_bytes": connection.settings.stream_bytes or -1}
+    request = {**required, "num_replicas": replicas, "max_bytes": connection.settings.stream_bytes or -1}
     attempts = 0
     while True:
         try:

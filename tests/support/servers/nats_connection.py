@@ -1,0 +1,28 @@
+"""Connects to NATS as a node does."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
+from shoal.config import load
+from shoal.jetstream.connection import Connection, connect
+
+
+@asynccontextmanager
+async def connected(
+    urls: list[str], *, cluster_id: str | None = None, patience_s: float = 20, **nats: Any
+) -> AsyncIterator[Connection]:
+    """Connect with the keys `nats` of the configuration. By default, the cluster id is a new one."""
+    values = {
+        "mode": "jetstream",
+        "cluster_id": cluster_id or uuid.uuid4().hex,
+        "nats": {"servers": urls, **nats},
+    }
+    connection = await connect(load(values, {}, None), "test", patience_s)
+    try:
+        yield connection
+    finally:
+        await connection.close()
