@@ -51,7 +51,7 @@ async def open_raft(resources: Resources) -> RaftDriver:
     config, own, opened, worker = resources.config, resources.own, resources.opened, resources.journal_worker
     journal, clock = opened.journal, resources.dependencies.clock
     if config.mode == "jetstream":
-        raise ConfigError("mode", 'start a node of the mode "jetstream" with shoald, and use `shoal.connect`')
+        raise ConfigError("mode", 'start a node of the mode "jetstream" with shoald or `shoal.open`')
     if journal.last_index == 0 and (config.mode == "single" or config.begins_with == 1):
         alone = [Member(own.node_id, own.incarnation)]
         await run_job(worker, partial(write_first_configuration, journal, alone))
