@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 import nats.errors
@@ -100,24 +100,32 @@ class Objects:
         Raises TransferRefused if the object is missing or damaged. The written data is then worthless.
         """
         digest, size, sequence = sha256(), 0, 0
-        subject = f"{self._names.objects}.C.{stored.nuid}"
 
         def take(data: bytes, offset: int) -> None:
             digest.update(data)
             write(data, offset)
 
-        while size < stored.size:
-            chunks = await self._from_a_replica(subject, sequence + 1)
-            if not chunks:  # a replica may lag or be down, so only the leader can say that a chunk is missing
-                found = await next_message(self._connection, self._names.bucket_stream, subject, sequence + 1)
-                if found is None:
-                    raise TransferRefused(f"the object {stored.name} is missing or incomplete")
-                chunks = [found]
-            sequence, data = chunks[-1][0], b"".join(chunk for _, chunk in chunks)
-            await run_job(self._worker, partial(take, data, size))
-            size += len(data)
+        writing: asyncio.Future[Any] = asyncio.gather()  # each piece is written while the next one arrives
+        try:
+            while size < stored.size:
+                chunks = await self._next_chunks(stored, sequence + 1)
+                sequence, data = chunks[-1][0], b"".join(chunk for _, chunk in chunks)
+                await writing
+                writing = asyncio.ensure_future(run_job(self._worker, partial(take, data, size)))
+                size += len(data)
+        finally:
+            await writing
         if digest.digest() != stored.digest:
             raise TransferRefused(f"the object {stored.name} does not match its digest")
+
+    async def _next_chunks(self, stored: Stored, first: int) -> list[tuple[int, bytes]]:
+        subject = f"{self._names.objects}.C.{stored.nuid}"
+        if chunks := await self._from_a_replica(subject, first):
+            return chunks
+        # A replica may lag or be down, so only the leader can say that a chunk is missing.
+        if found := await next_message(self._connection, self._names.bucket_stream, subject, first):
+            return [found]
+        raise TransferRefused(f"the object {stored.name} is missing or incomplete")
 
     async def _from_a_replica(self, subject: str, first: int) -> list[tuple[int, bytes]]:
         """Return the next chunks with their sequences: as many as arrive in time, and perhaps none."""

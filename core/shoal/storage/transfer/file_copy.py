@@ -98,7 +98,8 @@ class FileCopy:
             else:
                 StoreVerifier(connection, path.name, found, lambda: None).verify(structure=True)
         if not found.ok:
-            raise _damaged(f"{found.problems[0].where}: {found.problems[0].what}")
+            # The details may name streams, which not every reader of the node's health may see.
+            raise _damaged("`shoal verify` shows where")
 
     def _raise_if_stopping(self) -> bool:
         if self.stopping:

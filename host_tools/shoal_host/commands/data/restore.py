@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 from pathlib import Path
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
@@ -14,6 +14,9 @@ from shoal_host.arguments.options import json_option
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import LongWork
+
+if TYPE_CHECKING:
+    from shoal.config import Config
 
 SET_AGAIN: Final = (
     "access tokens: create them with `shoal tokens create`",
@@ -82,30 +85,12 @@ def restore(
     With --json it prints one document: {"data_dir", "node_id", "cluster_id", "set_again"}. With --nats, the first two
     are null.
     """
-    from shoal.__main__ import read_config
     from shoal.node.restore import restore as fill
     from shoal.storage.dependencies import Dependencies
     from shoal.storage.transfer.backup_file import BackupFile
 
-    if (data_dir is None) == (nats is None):
-        raise click.UsageError("give either --data-dir or --nats")
-    given = {"config": config, "node_id": node_id, "cluster_id": cluster_id}
-    if nats is None:
-        if nats_credentials or nats_ca:
-            raise click.UsageError("--nats-credentials and --nats-ca need --nats")
-        given["data_dir"] = str(data_dir)
-    else:
-        if node_id:
-            raise click.UsageError("leave out --node-id, because --nats creates no node")
-        given |= {
-            "mode": "jetstream",
-            "nats.servers": nats,
-            "nats.credentials_file": nats_credentials,
-            "nats.ca_file": nats_ca,
-        }
-    settings = read_config(given, os.environ)
-    if nats is None and settings.mode == "jetstream":
-        raise click.UsageError("the configuration has the mode jetstream: give --nats instead of --data-dir")
+    for_nats = {"nats.servers": nats, "nats.credentials_file": nats_credentials, "nats.ca_file": nats_ca}
+    settings = _settings(data_dir, for_nats, {"config": config, "node_id": node_id, "cluster_id": cluster_id})
     with LongWork("checking the files", in_bytes=True) as work:
         backups = [BackupFile(path, work.advance) for path in files]
     with LongWork("restoring", in_bytes=True) as work:
@@ -126,6 +111,24 @@ def restore(
             interrupted.add_note(f"{data_dir or 'the log'} is not complete yet: run the same command again")
             raise interrupted from None
     _report(data_dir, node_id, cluster_id, as_json=as_json)
+
+
+def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dict[str, str | None]) -> Config:
+    """Load the configuration for a restore to `data_dir` or to NATS. Raises UsageError if the options conflict."""
+    from shoal.__main__ import read_config
+
+    if (data_dir is None) == (for_nats["nats.servers"] is None):
+        raise click.UsageError("give either --data-dir or --nats")
+    if data_dir is None:
+        if given["node_id"]:
+            raise click.UsageError("leave out --node-id, because --nats creates no node")
+        return read_config({**given, **for_nats, "mode": "jetstream"}, os.environ)
+    if any(for_nats.values()):
+        raise click.UsageError("--nats-credentials and --nats-ca need --nats")
+    settings = read_config({**given, "data_dir": str(data_dir)}, os.environ)
+    if settings.mode == "jetstream":
+        raise click.UsageError("the configuration has the mode jetstream: give --nats instead of --data-dir")
+    return settings
 
 
 def _report(data_dir: Path | None, node_id: str | None, cluster_id: str | None, *, as_json: bool) -> None:
