@@ -116,7 +116,7 @@ async def test_a_purge_beyond_the_end_is_refused_and_one_below_entry_1_removes_n
         assert (await stream_state(log.connection)).first_seq == 1
 
 
-@pytest.mark.parametrize("stride", [4, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.soak)])
 async def test_a_node_can_start_whichever_request_of_a_copy_was_the_last(
     log: Log, stride: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -228,6 +228,7 @@ async def test_a_damaged_copy_is_skipped_and_a_deleted_one_is_replaced(log: Log)
         await assert_starts_like(log, "later", leader)
 
 
+@pytest.mark.soak
 async def test_a_full_disk_is_explained_and_the_next_start_succeeds(log: Log) -> None:
     files = FailingFiles()
     async with log.node("a", dependencies=Dependencies(files=files)) as leader:

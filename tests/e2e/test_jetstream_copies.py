@@ -1,0 +1,81 @@
+"""Real nodes are killed while they copy, and paused while the log is purged. No acknowledged event is lost."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+from pathlib import Path
+from random import Random
+
+import pytest
+
+import shoal
+from shoal.errors import Unavailable
+from shoal.types import ANY_VERSION, NewEvent
+from shoal_host.local.cluster import LocalCluster
+from shoal_host.local.cluster_layout import places_on_free_ports
+from tests.support.servers.nats import nats_servers
+from tests.support.simulation.seeds import FIRST_SEED
+
+KILLS = 4
+
+
+async def write(urls: list[str], acknowledged: list[int]) -> None:
+    """Append until cancelled. An append that fails is not repeated."""
+    async with shoal.connect(*urls) as store:
+        for number in range(10**9):
+            try:
+                await store.streams.append("s", ANY_VERSION, [NewEvent("e", [number, "x" * 5_000])])
+            except Unavailable:
+                continue
+            acknowledged.append(number)
+            await asyncio.sleep(0.01)
+
+
+@pytest.mark.soak
+async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SHOAL_NATS_COPY_AFTER_BYTES", "1")
+    random, lines, acknowledged = Random(FIRST_SEED), list[str](), list[int]()
+    places = await asyncio.to_thread(places_on_free_ports, tmp_path, ["n1", "n2", "n3"])
+
+    def copies_stored() -> int:
+        return sum("stored a copy" in line for line in lines)
+
+    with nats_servers(tmp_path / "nats", 3) as servers:
+        cluster = LocalCluster(places, lines.append, servers.node_options)
+        await cluster.start()
+        writing = asyncio.ensure_future(write([place.url for place in places], acknowledged))
+        try:
+            for _ in range(KILLS):
+                leader = int((await cluster.until_led())[1:]) - 1
+                while not (places[leader].data_dir / "copy").exists():  # noqa: ASYNC110 - another process makes it
+                    await asyncio.sleep(0.005)
+                await asyncio.sleep(random.uniform(0, 0.4))
+                await cluster.kill(leader)
+                shutil.rmtree(places[leader].data_dir)
+                await cluster.restart(leader)
+
+            paused = cluster.nodes[int((await cluster.until_led())[1:]) % 3].child.process.pid
+            os.kill(paused, signal.SIGSTOP)
+            wanted = copies_stored() + 3
+            while copies_stored() < wanted:  # noqa: ASYNC110 - another process writes the lines
+                await asyncio.sleep(0.1)
+            os.kill(paused, signal.SIGCONT)
+            assert not writing.done()
+            writing.cancel()
+            await asyncio.wait({writing})
+
+            await cluster.until_led()
+            for place in places:
+                async with shoal.connect(place.url, timeout_ms=30_000) as store:
+                    read = await store.streams.read("s", count=10_000, consistency="linearizable")
+                assert {event.data[0] for event in read} >= set(acknowledged) != set()
+            assert sum("downloading the databases" in line for line in lines) > 1
+        finally:
+            writing.cancel()
+            await cluster.stop()
+            print(*lines, sep="\n")  # noqa: T201 - pytest shows the logs after a failure
