@@ -8,7 +8,6 @@ import shutil
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, Self
 
 import aiohttp
@@ -49,6 +48,7 @@ class LabNode:
         self.place = place
         self._disk = FaultFile(place.data_dir.with_name(f"{place.node_id}.faults.json"))
         self.token: str | None = None
+        self.may_stop_when_full = False
         self._options = options
         self._died = died
         self._session = session
@@ -79,9 +79,11 @@ class LabNode:
 
     async def start(self) -> None:
         """Start the process. Call `ready` to wait until it serves requests."""
+        if self._watching is not None:
+            await self._watching  # It judges the previous exit by the flags that are reset below.
         if not self.place.listen.startswith("127.") and self.token is None:
             self.token = await asyncio.to_thread(TokenFile(self.place.data_dir).add, "admin", name=_LAB_TOKEN)
-        self._exit_expected = False
+        self._exit_expected = self.may_stop_when_full = False
         self._child = await Child.start(
             self.node_id,
             ["-m", "shoal_host.lab.node", *self._options],
@@ -99,6 +101,12 @@ class LabNode:
             raise Unavailable(
                 f"{self.node_id} was not ready within {READY_S:g} s; its last output: {output}"
             ) from None
+
+    async def serves_reads(self) -> bool:
+        """Return whether a linearizable read succeeds. Start the node first if it has stopped."""
+        if not self.running:
+            await self.start()
+        return await self.ask("/v1/events?limit=1&consistency=linearizable") is not None
 
     async def kill(self) -> None:
         """Send SIGKILL, and wait until the process has exited."""
@@ -147,7 +155,8 @@ class LabNode:
 
     async def _watch(self, child: Child) -> None:
         code = await child.ended()
-        if not self._exit_expected:
+        was_full = any(line.startswith("shoald: the disk is full") for line in child.last_lines)
+        if not self._exit_expected and not (was_full and self.may_stop_when_full):
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
             output = "; ".join(list(child.last_lines)[-3:])
             self._died(f"{self.node_id} exited unexpectedly ({how}); its last output: {output}")
@@ -224,9 +233,8 @@ class LabCluster:
     async def until_serving(self, since: str) -> None:
         """Wait until every node completes a linearizable read. Raises Unavailable."""
         for node in self.nodes:
-            read = partial(node.ask, "/v1/events?limit=1&consistency=linearizable")
             try:
-                await asyncio.wait_for(poll(read), READY_S)
+                await asyncio.wait_for(poll(node.serves_reads), READY_S)
             except TimeoutError:
                 raise Unavailable(f"{node.node_id} serves no read {READY_S:g} s after {since}") from None
 

@@ -31,7 +31,7 @@ _LAST_LINES: Final = 10
 @cache
 def find_server() -> str | None:
     """Return the first `nats-server` that is new enough, from the PATH or from beside this Python."""
-    for directory in (*os.get_exec_path(), Path(sys.executable).parent):
+    for directory in (*os.get_exec_path(), str(Path(sys.executable).parent)):
         program = str(Path(directory, "nats-server").absolute())
         with suppress(OSError, subprocess.SubprocessError):
             printed = subprocess.check_output([program, "--version"], timeout=_STOP_S)
