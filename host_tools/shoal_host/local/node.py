@@ -199,13 +199,17 @@ async def _info_when_ok(url: str, token: str | None, path: str) -> dict[str, Any
     """Poll `path` until it responds with 200, then return the node's `/v1/info`."""
     async with _session(token) as session:
         await poll(partial(is_ok, session, url + path))
-        async with session.get(f"{url}/v1/info") as response:
-            if response.status != 200:
-                raise Unauthorized(
-                    f"the node responds with {response.status}: it does not accept SHOAL_TOKEN"
-                )
-            info: dict[str, Any] = await response.json()
-            return info
+        return await poll(partial(_info_when_served, session, url))
+
+
+async def _info_when_served(session: aiohttp.ClientSession, url: str) -> dict[str, Any] | None:
+    async with session.get(f"{url}/v1/info") as response:
+        if response.status == 503:  # a node on JetStream serves nothing until it has the tokens from the log
+            return None
+        if response.status != 200:
+            raise Unauthorized(f"the node responds with {response.status}: it does not accept SHOAL_TOKEN")
+        info: dict[str, Any] = await response.json()
+        return info
 
 
 async def _accepts_token(session: aiohttp.ClientSession, url: str) -> bool:
