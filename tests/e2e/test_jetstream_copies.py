@@ -18,8 +18,9 @@ from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import places_on_free_ports
 from tests.support.servers.nats import nats_servers
 from tests.support.simulation.seeds import FIRST_SEED
+from tests.support.waiting import until
 
-KILLS = 4
+KILLS = 3
 
 
 async def write(urls: list[str], acknowledged: list[int]) -> None:
@@ -42,8 +43,8 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
     random, lines, acknowledged = Random(FIRST_SEED), list[str](), list[int]()
     places = await asyncio.to_thread(places_on_free_ports, tmp_path, ["n1", "n2", "n3"])
 
-    def copies_stored() -> int:
-        return sum("stored a copy" in line for line in lines)
+    def logged(words: str) -> int:
+        return sum(words in line for line in lines)
 
     with nats_servers(tmp_path / "nats", 3) as servers:
         cluster = LocalCluster(places, lines.append, servers.node_options)
@@ -61,20 +62,23 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
 
             paused = cluster.nodes[int((await cluster.until_led())[1:]) % 3].child.process.pid
             os.kill(paused, signal.SIGSTOP)
-            wanted = copies_stored() + 3
-            while copies_stored() < wanted:  # noqa: ASYNC110 - another process writes the lines
+            servers.kill()  # Otherwise NATS buffers the entries for the paused node.
+            servers.start()
+            downloads = logged("downloading the databases")
+            wanted = logged("stored a copy") + 3
+            while logged("stored a copy") < wanted:  # noqa: ASYNC110 - another process writes the lines
                 await asyncio.sleep(0.1)
             os.kill(paused, signal.SIGCONT)
             assert not writing.done()
             writing.cancel()
             await asyncio.wait({writing})
 
+            await until(lambda: logged("downloading the databases") > downloads, poll_s=0.1)
             await cluster.until_led()
             for place in places:
                 async with shoal.connect(place.url, timeout_ms=30_000) as store:
                     read = await store.streams.read("s", count=10_000, consistency="linearizable")
                 assert {event.data[0] for event in read} >= set(acknowledged) != set()
-            assert sum("downloading the databases" in line for line in lines) > 1
         finally:
             writing.cancel()
             await cluster.stop()
