@@ -286,10 +286,8 @@ class JetStreamDriver:
     # -- following -------------------------------------------------------------------------------
 
     def _on_stored(self, message: Msg, now_ms: int) -> None:
-        found = message.headers or {}
-        if found.get("Nats-Stream") != self._names.stream:
+        if not (sequence := _sequence(message)):
             return  # another program published directly on this subject
-        sequence = int(found["Nats-Sequence"])
         if not self.accepts(_ANY_ENTRY):
             self._log.known = max(self._log.known, sequence)
             return
@@ -304,7 +302,7 @@ class JetStreamDriver:
         self._log.received(sequence, record, now_ms)
 
     def _on_fetched(self, message: Msg, now_ms: int) -> None:
-        if "Nats-Sequence" in (message.headers or {}):
+        if _sequence(message):
             self._on_stored(message, now_ms)
         elif message.subject.endswith(f".{self._fetching}"):  # a status ends the response
             self._log.fetched(now_ms, more=self._log.replay.sequence >= self._fetching)
@@ -396,16 +394,20 @@ class JetStreamDriver:
         """Call `change` with the arguments and the time, and perform the resulting actions."""
         if not self._running:
             return
-        nested, self._performing = self._performing, True
         try:
             change(*arguments, self._now_ms())
-            while self._log.actions and self._running and not nested:
-                self._perform(self._log.actions.popleft())
+            if (
+                not self._performing
+            ):  # otherwise an action has led here, and the outer call continues in order
+                self._perform_all()
         except Exception as error:  # noqa: BLE001 - nats-py would log the error and continue
             self._fail(error)
-        self._performing = nested
-        if nested or not self._running:
-            return
+
+    def _perform_all(self) -> None:
+        self._performing = True
+        while self._log.actions and self._running:
+            self._perform(self._log.actions.popleft())
+        self._performing = False
         if self._log.needs_barrier and not self._barrier_scheduled:
             self._barrier_scheduled = True
             self._append_barrier(TURNS_BEFORE_BARRIER)
@@ -467,6 +469,11 @@ class JetStreamDriver:
     def _fail(self, error: BaseException) -> None:
         self.stop()
         self._failed(error)
+
+
+def _sequence(message: Msg) -> int:
+    """Return the stream sequence of a republished or fetched message, or 0 for any other message."""
+    return int((message.headers or {}).get("Nats-Sequence", 0))
 
 
 def _last_entry(journal: Log) -> Entry | None:

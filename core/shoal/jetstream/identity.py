@@ -68,6 +68,7 @@ class StreamWatch:
         self._remember = remember
         self._now_ms = now_ms
         self._missing_since_ms: int | None = None
+        self._wanted = 0
         self.problem: str | None = None
         """What the latest check found wrong."""
 
@@ -81,8 +82,8 @@ class StreamWatch:
             record = None if body is None else decode(body)
             if body is not None:
                 replay.compare_last(record, entry)
-            first = await self.check(replay)
-            if self.problem is None and (body is not None or not replay.sequence or first > replay.sequence):
+            await self.check(replay)
+            if self._missing_since_ms is None:
                 return record
             await asyncio.sleep(CHECK_S)
 
@@ -103,14 +104,31 @@ class StreamWatch:
                     f"the stream ends at entry {state.last_seq}, but this node has {then.sequence} entries"
                 )
                 return 0
+            hole = await self._find_hole(then.sequence + 1, state)
         except NotFound as error:
             self._missing(error.detail)
             return 0
         except Unavailable as error:
             self._missing_since_ms, self.problem = None, error.detail
             raise
-        self._missing_since_ms = self.problem = None
+        if hole not in {None, self.problem}:
+            _log.warning("%s", hole)
+        self._missing_since_ms, self.problem = None, hole
         return state.first_seq
+
+    async def _find_hole(self, wanted: int, state: StreamState) -> str | None:
+        """Explain why the node makes no progress, if its next entry is missing in the middle of the stream."""
+        stuck, self._wanted = wanted == self._wanted, wanted
+        if (
+            not stuck
+            or not state.first_seq < wanted < state.last_seq
+            or await self._message(wanted) is not None
+        ):
+            return None
+        return (
+            f"NATS has lost entry {wanted}, so this node waits until a copy of the databases replaces that part of "
+            "the log. Check the disks of the NATS servers, and take a backup from a node that is up to date"
+        )
 
     async def _adopt(self, created: str, replay: Replay) -> None:
         if replay.sequence:

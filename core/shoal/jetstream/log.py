@@ -101,6 +101,9 @@ class _Proposal(msgspec.Struct, frozen=True, gc=False):
     done: Done | None = None
 
 
+_BARRIER: Final = _Proposal(RecordKind.BARRIER, b"")
+
+
 class _Write(msgspec.Struct, gc=False):
     """The message in flight. `reads` were requested before it was first published, so storing it confirms them."""
 
@@ -174,6 +177,7 @@ class JetStreamLog:
         self._heartbeat = beat
         self.known = max(self.known, beat.sequence)
         if self._is_current(beat):
+            self.refusal = self.refusal if self.serves else None  # a refused claim no longer matters
             self._heard_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
 
     def release(self, successor: str | None, done: Done, now_ms: int) -> None:
@@ -211,6 +215,8 @@ class JetStreamLog:
             self._step_down()
         if self.serves and now_ms >= self._heartbeat_ms:
             self._send_heartbeat(now_ms)
+            if write is None and self.refusal is not None:  # find out when a full stream has space again
+                self._begin(_BARRIER, now_ms)
         silent = not self.serves and now_ms >= self._claim_ms
         if not self.serves and now_ms - self._heard_ms > SILENCE_MS + SPREAD_MS:
             self._heartbeat = None
@@ -287,11 +293,17 @@ class JetStreamLog:
         if why == "sequence":
             self._must_fetch = True
             self._fetch(now_ms)
-        elif why == "full" and not write.open_attempts and write.record.kind != RecordKind.CLAIM:
-            self._write = None
-            self._answer(write.reads, -1)
-            self._report(write.proposal, DiskFull(f"{reason}: give JetStream more storage"))
-            self._continue(now_ms)
+        elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:  # it can never be stored
+            if why == "full":
+                self._withdraw(write, DiskFull(f"{reason}: give JetStream more storage"), now_ms)
+            elif not self.serves:
+                self._withdraw(write, Superseded(self.replay.term), now_ms)
+
+    def _withdraw(self, write: _Write, error: Exception, now_ms: int) -> None:
+        self._write = None
+        self._answer(write.reads, -1)
+        self._report(write.proposal, error)
+        self._continue(now_ms)
 
     def _report(self, proposal: _Proposal, result: Proposed | BaseException) -> None:
         if proposal.done is not None:
@@ -385,7 +397,7 @@ class JetStreamLog:
     def append_barrier(self, now_ms: int) -> None:
         """Append a barrier, if it is still needed."""
         if self.needs_barrier:
-            self._begin(_Proposal(RecordKind.BARRIER, b""), now_ms)
+            self._begin(_BARRIER, now_ms)
 
     def _answer(self, reads: list[_Read], index: int) -> None:
         self.actions.extend(ReadIndex(read.done, index) for read in reads)

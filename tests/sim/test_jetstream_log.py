@@ -1,0 +1,292 @@
+"""Nodes of the JetStream log in virtual time, with late, lost and repeated messages. A seed determines each run."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+import pytest
+
+from shoal.errors import StorageError
+from shoal.jetstream import log as log_module
+from shoal.jetstream.log import Committed, Fetch, Heartbeat, JetStreamLog, Outcome, Publish, ReadIndex
+from shoal.jetstream.records import LogLost, Record, RecordKind, Replay, decode, encode
+from shoal.raft.log import Kind
+from shoal.raft.messages import Entry
+from shoal.store.common.ports import Proposed, Superseded
+from tests.support.simulation.seeds import FIRST_SEED, quick_first
+
+FAULTS_MS = 30_000
+
+
+class SimulatedNode:
+    """One run of a node's process. `entries` is its journal."""
+
+    def __init__(self, world: World, name: str, entries: list[Entry]) -> None:
+        self.world, self.name, self.entries = world, name, entries
+        replay, last = Replay(len(entries), entries[-1].term if entries else 0), None
+        if entries:
+            last = decode(world.stream[len(entries) - 1])
+            replay.compare_last(last, entries[-1])
+        self.log = world.make_log(name, replay, last, world.random, world.now)
+        self.log.part_bytes = 8
+        self.paused_until = self.cut_until = 0
+        self.step(self.tick)
+
+    def step(self, change: Callable[[int], object]) -> None:
+        world = self.world
+        if world.nodes.get(self.name, self) is not self:
+            return
+        if world.now < self.paused_until:
+            world.at(self.paused_until + world.random.randrange(5), partial(self.step, change))
+            return
+        change(world.now)
+        while self.log.actions:
+            self.perform(self.log.actions.popleft())
+        if self.log.serves:
+            assert world.leaders.setdefault(self.log.replay.term, self) is self
+        if self.log.has_lease(world.now):
+            assert len(self.entries) >= world.acknowledged, "a read under a lease is stale"
+
+    def tick(self, now: int) -> None:
+        self.log.tick(now, listening=True)
+        self.log.append_barrier(now)
+        self.world.at(now + 50, partial(self.step, self.tick))
+
+    def perform(self, action: object) -> None:
+        world = self.world
+        match action:
+            case Publish(record) if world.now < self.cut_until:
+                refuse = partial(self.log.refused, record.id, "undelivered", "disconnected")
+                world.at(world.now, partial(self.step, refuse))
+            case Publish(record, expected):
+                world.send(self, partial(world.store, self, record, expected))
+            case Fetch(sequence):
+                world.send(self, partial(world.fetch, self, sequence))
+            case Heartbeat():
+                world.send(self, partial(world.broadcast, lambda log: partial(log.heard, action)))
+            case Committed(entries):
+                for entry in entries:
+                    self.entries.append(entry)
+                    assert entry.index == len(self.entries)
+                    assert world.entries.setdefault(entry.index, entry) == entry
+                    if entry.kind == Kind.NORMAL:  # a follower acknowledges the commands that it forwarded
+                        world.acknowledged = max(world.acknowledged, entry.index)
+            case Outcome(done, result) | ReadIndex(done, result):
+                done(result)
+
+
+class World:
+    """The stream, the network, three nodes and their clients."""
+
+    def __init__(self, seed: int, make_log: type[JetStreamLog] = JetStreamLog) -> None:
+        self.random, self.make_log = Random(seed), make_log
+        self.now = self.acknowledged = self.full_until = 0
+        self.events: list[tuple[int, int, Callable[[], object]]] = []
+        self.numbers = itertools.count()
+        self.stream: list[bytes] = []
+        self.entries: dict[int, Entry] = {}
+        self.leaders: dict[int, SimulatedNode] = {}
+        self.outcomes: dict[bytes, object] = {}
+        self.waiting: dict[int, SimulatedNode] = {}
+        self.nodes: dict[str, SimulatedNode] = {}
+        for name in "abc":
+            self.nodes[name] = SimulatedNode(self, name, [])
+
+    def at(self, time: int, event: Callable[[], object]) -> None:
+        heapq.heappush(self.events, (time, next(self.numbers), event))
+
+    def send(self, node: SimulatedNode, arrive: Callable[[], object]) -> None:
+        chance = self.random.random() if self.now < FAULTS_MS else 1
+        if chance > 0.08 and self.now >= node.cut_until:
+            self.at(self.now + self.random.randrange(3_000 if chance < 0.14 else 10), arrive)
+
+    def respond(self, node: SimulatedNode, change: Callable[[int], object]) -> None:
+        self.send(node, partial(node.step, change))
+
+    def broadcast(self, change_of: Callable[[JetStreamLog], Callable[[int], object]]) -> None:
+        for node in self.nodes.values():
+            self.respond(node, change_of(node.log))
+
+    def store(self, node: SimulatedNode, record: Record, expected: int) -> None:
+        if self.now < self.full_until or expected != len(self.stream):
+            why = "full" if self.now < self.full_until else "sequence"
+            self.respond(node, partial(node.log.refused, record.id, why, why))
+        else:
+            self.append(encode(record))
+            self.respond(node, partial(node.log.acknowledged, record.id, len(self.stream)))
+
+    def append(self, body: bytes) -> None:
+        self.stream.append(body)
+        self.broadcast(lambda log: partial(log.received, len(self.stream), decode(body)))
+
+    def fetch(self, node: SimulatedNode, sequence: int) -> None:
+        stale = self.stream[: max(0, len(self.stream) - self.random.choice([0, 0, 0, 2]))]
+        bodies = stale[sequence - 1 :][:20]
+
+        def receive(now: int) -> None:
+            for place, body in enumerate(bodies):
+                node.log.received(sequence + place, decode(body), now)
+            node.log.fetched(now, more=bool(bodies))
+
+        self.respond(node, receive)
+
+    def request(self, node: SimulatedNode, now: int) -> None:
+        number, acknowledged = next(self.numbers), self.acknowledged
+        payload = b"%d" % number + bytes(self.random.choice([0, 0, 0, 20]))
+
+        def proposed(outcome: object) -> None:
+            del self.waiting[number]
+            self.outcomes[payload] = outcome
+
+        def answered(index: int) -> None:
+            del self.waiting[number]
+            assert index == -1 or index >= acknowledged, "a read is stale"
+
+        self.waiting[number] = node
+        if self.random.random() < 0.4:
+            node.log.propose(RecordKind.ENTRY, payload, proposed, now)
+        else:
+            node.log.read(answered, now, confirmed=self.random.random() < 0.5)
+
+    def break_something(self) -> None:
+        random = self.random
+        node = random.choice([n for n in self.nodes.values() if n.log.serves] + [*self.nodes.values()][:2])
+        match random.randrange(7):
+            case 0:
+                node.paused_until = self.now + random.randrange(4_000)
+            case 1:
+                node.cut_until = self.now + random.randrange(4_000)
+            case 2:
+                kept = node.entries[: max(0, len(node.entries) - random.randrange(5))]
+                del self.nodes[node.name]
+                self.nodes[node.name] = SimulatedNode(self, node.name, kept)
+            case 3:
+                node.step(partial(node.log.release, random.choice([None, *self.nodes]), lambda _: None))
+            case 4:
+                self.full_until = self.now + random.randrange(500)
+            case 5:
+                self.append(b"from another program")
+            case 6 if self.leaders:
+                self.append(encode(Record(RecordKind.ENTRY, max(self.leaders) - 1, 7, data=b"outdated")))
+
+    def run(self) -> None:
+        for time in range(0, FAULTS_MS, 1_500):
+            self.at(time + self.random.randrange(1_500), self.break_something)
+        for time in range(0, FAULTS_MS + 9_000, 80):
+            self.at(time, self.ask_the_leaders)
+        while self.now < FAULTS_MS + 10_000:
+            if self.now < FAULTS_MS + 8_000:
+                before = self.acknowledged
+            self.now, _, event = heapq.heappop(self.events)
+            event()
+        assert self.acknowledged > before, "nothing is appended after the faults have ended"
+        assert not set(self.waiting.values()) & set(self.nodes.values()), "a request has no response"
+        assert {len(node.entries) for node in self.nodes.values()} == {len(self.stream)}
+        stored = Counter(entry.data for entry in self.entries.values() if entry.kind == Kind.NORMAL)
+        assert set(stored.values()) == {1}
+        assert b"outdated" not in stored
+        for payload, outcome in self.outcomes.items():
+            if isinstance(outcome, Proposed):
+                assert self.entries[outcome.index] == Entry(outcome.index, outcome.term, Kind.NORMAL, payload)
+            else:
+                assert payload not in stored, "a refused entry is stored"
+
+    def ask_the_leaders(self) -> None:
+        for node in self.nodes.values():
+            if node.log.serves:
+                node.step(partial(self.request, node))
+
+
+@pytest.mark.parametrize("count", quick_first([4, 100]))
+def test_outcomes_and_reads_are_true_under_faults(count: int) -> None:
+    for seed in range(FIRST_SEED, FIRST_SEED + count):
+        try:
+            World(seed).run()
+        except (AssertionError, LogLost) as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+
+class BelievesWrongSequence(JetStreamLog):
+    def refused(self, record_id, why, reason, now_ms) -> None:
+        if why == "sequence" and (write := self._in_flight(record_id)) is not None:
+            self._write = None
+            self._answer(write.reads, -1)
+            self._report(write.proposal, Superseded(0))
+        super().refused(record_id, why, reason, now_ms)
+
+
+class BelievesFull(JetStreamLog):
+    def _publish(self, write, now_ms) -> None:
+        super()._publish(write, now_ms)
+        write.open_attempts = 1
+
+
+class ReadsWithoutBarrier(JetStreamLog):
+    def read(self, done, now_ms, **_) -> None:
+        done(self.replay.index if self.serves else -1)
+
+
+class KeepsLeaseDuringWrite(JetStreamLog):
+    def has_lease(self, now_ms) -> bool:
+        return self.serves and now_ms < self._lease_ms
+
+
+def run_until_failure(make_log: type[JetStreamLog]) -> None:
+    for seed in range(50):
+        World(seed, make_log).run()
+
+
+@pytest.mark.parametrize(
+    ("broken", "finding"),
+    quick_first(
+        [
+            (BelievesWrongSequence, "a refused entry is stored|stale"),
+            (BelievesFull, "a refused entry is stored"),
+            (ReadsWithoutBarrier, "a read is stale"),
+            (KeepsLeaseDuringWrite, "stale"),
+        ]
+    ),
+)
+def test_the_simulation_finds_a_broken_rule(broken: type[JetStreamLog], finding: str) -> None:
+    with pytest.raises(AssertionError, match=finding):
+        run_until_failure(broken)
+
+
+@pytest.mark.soak
+def test_the_simulation_finds_a_lease_that_outlasts_the_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_module, "LEASE_MS", 3_000)
+    with pytest.raises(AssertionError, match="stale"):
+        run_until_failure(JetStreamLog)
+
+
+@pytest.mark.parametrize(
+    "record",
+    [
+        Record(RecordKind.ENTRY, 1, 9, previous=8),
+        Record(RecordKind.ENTRY, 2, 9),
+        Record(RecordKind.CLAIM, 3, 9),
+    ],
+)
+def test_a_record_of_another_history_is_not_applied(record: Record) -> None:
+    replay = Replay(0, 0)
+    replay.add(Record(RecordKind.CLAIM, 1, 7))
+    with pytest.raises(LogLost):
+        replay.add(record)
+
+
+def test_a_damaged_message_is_refused_skipped_or_decoded_without_loss() -> None:
+    random, whole = Random(FIRST_SEED), encode(Record(RecordKind.ENTRY, 1, 7, 6, b"data", 1, 3))
+    for _ in range(2_000):
+        body = bytearray(whole)
+        body[random.randrange(len(body))] = random.randrange(256)
+        damaged = bytes(body[: random.randrange(2 * len(body))])
+        with suppress(StorageError):
+            record = decode(damaged)
+            assert damaged[:6] != whole[:6] if record is None else encode(record) == damaged
