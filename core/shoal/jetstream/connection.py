@@ -67,6 +67,7 @@ class Connection:
         self._started = self._opened = False
         self._failure = "no response"
         self._denial, self._denied_s = "", 0.0
+        self._denied_subscription: str | None = None
         self._logged: set[str] = set()
 
     async def open(self, name: str, patience_s: float) -> None:
@@ -87,6 +88,7 @@ class Connection:
                     ping_interval=1,
                     pending_size=0,
                     error_cb=self._on_error,
+                    disconnected_cb=self._on_disconnected,
                     reconnected_cb=self._on_reconnected,
                     **_login(settings.servers),
                 )
@@ -101,13 +103,16 @@ class Connection:
 
     @property
     def problem(self) -> str | None:
-        """Says why the node is disconnected, or which permission it has recently lacked."""
+        """Says why the node receives no messages: it is disconnected, or a subscription was denied."""
         if not self.client.is_connected:
             return self._disconnected()
         # A denied subscription stays without effect until the next connection.
-        if "subscription" in self._denial or time.monotonic() < self._denied_s + _REMEMBER_S:
-            return self._denial or None
-        return None
+        return self._denied_subscription
+
+    @property
+    def denial(self) -> str | None:
+        """Says which message the node was recently not allowed to publish."""
+        return self._denial if self._denial and time.monotonic() < self._denied_s + _REMEMBER_S else None
 
     async def api(
         self, operation: str, request: Mapping[str, Any] | None = None, patience_s: float = PATIENCE_S
@@ -125,9 +130,10 @@ class Connection:
             except errors.Error as error:
                 if isinstance(error, TimeoutError):  # Without a leader, JetStream drops requests.
                     timeout_s = min(timeout_s * 2, 4.0)
-                denied = f'"{subject}"'.lower() in self._denial and self._denied_s >= began_s
-                if denied or self.names.inbox.lower() in self._denial:
+                if f'"{subject}"'.lower() in self._denial and self._denied_s >= began_s:
                     raise ConfigError("nats.credentials_file", self._denial) from None
+                if self.names.inbox.lower() in (unheard := self._denied_subscription or ""):
+                    raise ConfigError("nats.credentials_file", unheard) from None
                 advice = "Check that JetStream is enabled, that most of its servers run, and nats.domain"
                 failure = Unavailable(self.problem or f"JetStream does not respond to {subject}. {advice}")
             else:
@@ -151,7 +157,10 @@ class Connection:
         text = escape_lines(str(error).removeprefix("nats: ")) or "no response"
         if "permissions violation" in text:
             text = f"NATS reports a {text}. Give the node's user the permissions in docs/scale.md"
-            self._denial, self._denied_s = text, time.monotonic()
+            if "for subscription" in text:
+                self._denied_subscription = text
+            else:
+                self._denial, self._denied_s = text, time.monotonic()
         elif refusal := _refusal(self.client.server, error, text):
             if not self._opened:
                 raise refusal from None
@@ -162,11 +171,14 @@ class Connection:
             self._logged.add(text)
             _log.warning("%s", text)
 
+    async def _on_disconnected(self) -> None:
+        self._denied_subscription = None
+        if not self.client.is_closed:
+            _log.warning("lost the connection to %s: reconnecting", self.client.server)
+
     async def _on_reconnected(self) -> None:
         self._failure = "no response"
         self._logged.clear()
-        if time.monotonic() > self._denied_s + 1:  # Otherwise the denial belongs to the new connection.
-            self._denial = ""
         _log.info("reconnected to %s", self.client.server)
         for callback in self.on_reconnected:
             callback()

@@ -7,8 +7,6 @@ import re
 import ssl
 from pathlib import Path
 
-import nkeys
-
 from shoal.config import NatsConfig
 from shoal.errors import ConfigError
 
@@ -18,6 +16,8 @@ class UserKey:
 
     def __init__(self, path: Path, setting: str = "nats.credentials_file") -> None:
         """Read the file that the configuration key `setting` names. Raises ConfigError."""
+        import nkeys
+
         try:
             with path.open("rb") as file:
                 content = file.read(1024 * 1024)

@@ -38,7 +38,7 @@ class ServerChecks:
     @property
     def warnings(self) -> list[str]:
         """The present problems, each as an observation and a remedy. This includes those of the connection."""
-        return [*filter(None, [self._connection.problem]), *self._found]
+        return [*filter(None, [self._connection.problem, self._connection.denial]), *self._found]
 
     async def start(self) -> None:
         """Check once, and log the warnings. Raises ConfigError if a server is known to be unsafe."""

@@ -16,7 +16,7 @@ import pytest
 
 from shoal.errors import ConfigError, Unavailable
 from shoal.jetstream.credentials import UserKey
-from shoal.jetstream.durability import check_servers
+from shoal.jetstream.durability import ServerChecks, check_servers
 from shoal.jetstream.streams import ensure_streams
 from shoal_host.local.cluster_layout import free_port
 from tests.support.servers.nats import nats_servers, shared_nats
@@ -94,11 +94,15 @@ async def test_a_missing_permission_is_named(secure: SimpleNamespace, denied: di
     assert re.search(r'permissions violation .*"(\$js\.api\.stream\.create|shoal-inbox)\.', str(error))
 
 
-async def test_a_denied_message_becomes_a_problem(secure: SimpleNamespace) -> None:
-    file = secure.accounts.user(pub={"deny": ["shoal-beat.>"]})
+async def test_a_denied_message_is_a_warning_and_a_denied_subscription_is_a_problem(
+    secure: SimpleNamespace,
+) -> None:
+    file = secure.accounts.user(pub={"deny": ["shoal-beat.>"]}, sub={"deny": ["shoal-beat.>"]})
     async with connected(secure.urls, ca_file=secure.ca, credentials_file=file) as connection:
-        assert connection.problem is None
         await connection.client.publish(connection.names.beat)
+        await until(lambda: connection.names.beat in str(ServerChecks(connection).warnings), poll_s=0.01)
+        assert connection.problem is None
+        await connection.client.subscribe(connection.names.beat)
         await until(lambda: connection.names.beat in (connection.problem or ""), poll_s=0.01)
 
 
