@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final, NoReturn, Self
 
 from shoal.base.clock import Clock
-from shoal.cluster.monitor import LAG_MS_MAX
 from shoal.cluster.token_sync import TokenSync
 from shoal.config import Config
 from shoal.errors import InvalidRequest, NoLeader, Unavailable
@@ -34,6 +33,8 @@ POLL_S: Final = 0.02
 START_S: Final = 5.0
 """How long `start` waits until the node is ready, so that the first request after a normal start succeeds."""
 HAND_OVER_S: Final = 2.0
+LAG_MS_MAX: Final = 5_000
+"""A node that lags by more than this is not ready."""
 
 _log: Final = logging.getLogger("shoal.jetstream")
 
@@ -243,7 +244,7 @@ class JetStreamNode:
     def _conflict(self) -> str:
         if self.address_of(self._id) is None:
             return ""
-        return f"two running nodes have the id {self._id}: start one of them with another --node-id and an empty cache"
+        return f"two running nodes have the id {self._id}. Start one of them with another --node-id and an empty cache"
 
     def obstacle(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests, or None if it can serve them."""
@@ -263,7 +264,8 @@ class JetStreamNode:
 
     def problems(self) -> list[str]:
         """Return what the operator should know about NATS, the log and its copies."""
-        return [*self._checks.warnings, *self._copies.problems]
+        of_log = [] if (obstacle := self._driver.obstacle()) is None else [obstacle.detail]
+        return list(dict.fromkeys([*of_log, *self._checks.warnings, *self._copies.problems]))
 
     async def accept(self, node_id: str) -> None:  # noqa: ARG002 - required by ServedCluster
         """Raise InvalidRequest, because a node is not tied to its hardware."""
@@ -300,7 +302,7 @@ class JetStreamNode:
             }
             for name, each in sorted((self._peers.listed() | {self._id: self._status()}).items())
         ]
-        alive = sum(bool(each["alive"]) for each in members) if self._connection.client.is_connected else 0
+        alive = sum(bool(each["alive"]) for each in members) if self._driver.obstacle() is None else 0
         keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
         return {key: info[key] for key in keys} | {
             "leader": leader,

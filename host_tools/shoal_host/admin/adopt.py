@@ -24,7 +24,7 @@ from shoal.node.node import Node
 from shoal.store.api import Store
 from shoal.types import Consistency, Event, NewEvent, Snapshot
 from shoal_host.admin.cluster_client import open_cluster, views
-from shoal_host.admin.diagnosis import best_view
+from shoal_host.admin.diagnosis import best_view, on_jetstream
 from shoal_host.arguments.options import Target, environment
 from shoal_host.local.data_dir import require_board
 from shoal_host.terminal.exits import DAMAGED, Failure
@@ -84,11 +84,17 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
 async def _require_no_member(node: Node, target: Target) -> None:
     """Raise InvalidRequest if the data belongs to a stopped member of this cluster.
 
-    Such a member only needs a restart.
+    Such a member only needs a restart. A cluster on JetStream is refused too, because the node could not be added.
     """
     info = node.info()
     async with open_cluster(target) as client:
         view = best_view(views(await client.ask_all()))
+    if on_jetstream(view):
+        raise InvalidRequest(
+            "this cluster runs on JetStream and has no list of members: to bring the events in, use `shoal export` "
+            "and `shoal import`, or `shoal restore FILE --nats` for an empty log",
+            pointer="--adopt",
+        )
     name = info["node_id"]
     down = [member["id"] for member in view["members"] if not member["alive"]]
     if view["cluster_id"] == info["cluster_id"] and name in down:

@@ -41,6 +41,11 @@ def best_view(found: Sequence[View]) -> View:
     return max(found, key=lambda view: (view["role"] == "leader", view["term"], view["last_index"]))
 
 
+def on_jetstream(view: View) -> bool:
+    """Return whether the cluster keeps its log in JetStream. Nodes on old releases report no mode."""
+    return view.get("mode") == "jetstream"
+
+
 def diagnose(asked: Sequence[Asked]) -> list[Finding]:
     """Return the findings for the responses of the queried nodes, the most severe first."""
     found = [each.view for each in asked if each.view is not None]
@@ -103,6 +108,8 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
     voting = [m for m in view["members"] if m["role"] != "learner"]
     if not view["members"]:
         yield Finding("error", view["status"] or "no cluster has formed yet", _BOOTSTRAP_ADVICE)
+    elif quorum["margin"] < 0 and on_jetstream(view):
+        yield Finding("error", "the log in JetStream cannot be written", view["status"])
     elif quorum["margin"] < 0:
         missing = [m["id"] for m in voting if not m["alive"]]
         down, running = ", ".join(missing), ", ".join(name for name in missing if name in responding)
@@ -131,6 +138,8 @@ def _down(view: View, asked: Sequence[Asked]) -> Iterator[Finding]:
         name = member["id"]
         if not member["alive"] and name not in responding:
             gone = f"; if it is permanently lost: shoal cluster remove {name}" if view["leader"] else ""
+            if on_jetstream(view):
+                gone = "; a node that was thrown away leaves the list by itself"
             yield Finding(
                 "warning",
                 f"{name} is down: neither {view['node_id']} nor this machine can reach it",

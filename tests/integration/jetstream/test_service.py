@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import sys
 from contextlib import closing
+from pathlib import Path
 from random import Random
+from subprocess import run
 
 import pytest
 import pytest_asyncio
@@ -17,6 +20,8 @@ from shoal import ANY_VERSION, NewEvent
 from shoal.cluster import token_sync
 from shoal.jetstream import peers, service
 from shoal.storage.transfer.backup_file import BackupFile
+from shoal_host.admin.cluster_client import Asked
+from shoal_host.admin.diagnosis import diagnose
 from tests.support.fakes.device_sender import Sender
 from tests.support.fakes.output_target import set_output
 from tests.support.fixtures import tokens
@@ -174,6 +179,17 @@ async def test_a_change_of_members_is_refused_with_advice(follower, what):
     assert "runs on JetStream" in reply.json["detail"]
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("command", ["recover", "add n9 --adopt ."])
+async def test_a_destructive_command_is_refused_before_it_asks_or_copies(follower, tmp_path, command):
+    async with running_node(tmp_path) as board:
+        await board.append("adopted", 1)
+    arguments = [Path(sys.executable).with_name("shoal"), "cluster", *command.split(), "--url", follower.url]
+    done = await asyncio.to_thread(run, arguments, cwd=tmp_path, input="", capture_output=True, text=True)
+    assert (done.returncode, "runs on JetStream" in done.stderr) == (2, True), done.stderr
+    assert not has_events(await follower.call("GET", "/v1/streams/adopted"))
+
+
 async def test_leadership_is_transferred_to_the_named_node(three, follower):
     name = (await follower.call("GET", "/v1/cluster")).json["node_id"]
     assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n9"})).status == 400
@@ -267,6 +283,8 @@ async def test_forwarding_resumes_after_nats_was_killed(tmp_path):
             for node in nodes:
                 assert "NATS" in (await node.call("GET", "/readyz")).json["detail"]
                 assert "NATS" in "".join((await node.call("GET", "/v1/health")).json["problems"])
+                found = diagnose([Asked(node.url, (await node.call("GET", "/v1/cluster")).json, None)])
+                assert found[0].what == "the log in JetStream cannot be written"
             nats.servers[0].start()
             for node in nodes:
                 await eventually(node, "/readyz", lambda reply: reply.status == 200)

@@ -14,7 +14,7 @@ import click
 
 from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
 from shoal_host.admin.cluster_client import AGAIN_S, ClusterClient, View, views, with_cluster
-from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, takes_writes
+from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, on_jetstream, takes_writes
 from shoal_host.arguments.options import NAME, Target, target_options
 from shoal_host.commands.cluster.cluster_time import time
 from shoal_host.terminal.exits import UNAVAILABLE, one_line
@@ -248,6 +248,11 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
         raise ConfigError("--url", "specify exactly one node: the survivor")
     asked = with_cluster(target, lambda client: client.ask_all())
     view = asked[0].view or views(asked[:1])[0]
+    if on_jetstream(view):
+        raise InvalidRequest(
+            "this cluster runs on JetStream, where one running node is enough. If the log is lost, use "
+            "`shoal restore FILE --nats`"
+        )
     _require_furthest(view, views(asked))
     wanted = f"{view['node_id']}@{view['cluster_id']}"
     if confirm is None and as_json:

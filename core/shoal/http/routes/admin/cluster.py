@@ -106,6 +106,7 @@ class Cluster(msgspec.Struct, frozen=True):
     - `removed`: true if this node is no longer a member.
     - `status`: what is wrong with the node; empty if nothing is.
     - `conflict`: an identity conflict and its remedy. The cause is a cloned memory card or a move to other hardware.
+    - `mode`: `single`, `cluster` or `jetstream`. With `jetstream`, the members are the nodes that are running.
     """
 
     cluster_id: str
@@ -124,6 +125,7 @@ class Cluster(msgspec.Struct, frozen=True):
     removed: bool
     status: str
     conflict: str = ""
+    mode: str = ""
 
 
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -191,7 +193,8 @@ async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 def _view(call: Call) -> web.StreamResponse:
-    return call.respond(msgspec.convert(call.context.cluster.view(), Cluster))
+    view = call.context.cluster.view() | {"mode": call.context.config.mode}
+    return call.respond(msgspec.convert(view, Cluster))
 
 
 _CHANGED: Final = Response("The cluster after the change", Cluster)
