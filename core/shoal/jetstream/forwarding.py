@@ -1,19 +1,14 @@
-"""Carries forwarded commands and forwarded HTTP requests through tunnels."""
+"""Carries forwarded commands and their refusals through tunnels."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any, Final, cast
 
-import aiohttp
 import msgspec
-from yarl import URL
 
-from shoal.errors import NoLeader
-from shoal.http.leader_proxy import CONNECT_S, Responding, new_session
 from shoal.jetstream.peers import Peers
 from shoal.jetstream.tunnel import Tunnel
 from shoal.store.pipeline.forwarding import WAITING_BYTES, Forward, Refused
@@ -90,41 +85,3 @@ class CommandReceiver(asyncio.Protocol):
                 self._tunnel.abort()
                 return
             del buffer[:end]
-
-
-class _TunnelConnector(aiohttp.BaseConnector):
-    """Opens a tunnel to the process whose address is the host of the URL."""
-
-    def __init__(self, peers: Peers) -> None:
-        super().__init__(limit=0)  # long-polling pulls could exhaust a limited pool
-        self._peers = peers
-
-    async def _create_connection(self, req: aiohttp.ClientRequest, *_: Any, **__: Any) -> Any:
-        """Wait until the other node has accepted, so that a failure proves that no request was sent."""
-        protocol = self._factory()
-        tunnel = self._peers.open(req.host, "open http", protocol)
-        try:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(CONNECT_S):
-                    await tunnel.responded.wait()
-        finally:
-            if not tunnel.responded.is_set():
-                tunnel.abort()
-        if tunnel.is_closing():
-            raise NoLeader("the leader cannot be reached through NATS: try again")
-        return protocol
-
-
-class TunnelSessions:
-    """Implements shoal.http.leader_proxy.Sessions with tunnels."""
-
-    def __init__(self, peers: Peers) -> None:
-        self._session = new_session(_TunnelConnector(peers))
-
-    def request(self, node_id: str, address: str, method: str, target: str, **options: Any) -> Responding:  # noqa: ARG002 - a port
-        """Send a request to the process at `address`."""
-        return self._session.request(method, URL(f"http://{address}{target}", encoded=True), **options)
-
-    async def close(self) -> None:
-        """Close the connections."""
-        await self._session.close()

@@ -20,7 +20,7 @@ from shoal.jetstream.connection import Connection, connect
 from shoal.jetstream.copies import Copies, prepare
 from shoal.jetstream.driver import JetStreamDriver
 from shoal.jetstream.durability import ServerChecks
-from shoal.jetstream.forwarding import CommandReceiver, CommandSender, TunnelSessions
+from shoal.jetstream.forwarding import CommandReceiver, CommandSender
 from shoal.jetstream.identity import open_stream
 from shoal.jetstream.peers import REMEMBERED_MS, Peers, Status
 from shoal.jetstream.tunnel import Signal
@@ -61,17 +61,17 @@ class JetStreamNode:
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
         """Creates the HTTP protocol for requests that other nodes forward."""
         address = node.dependencies.entropy(8).hex()
-        self._peers = Peers(connection, address, node.clock, status=self._status, accept=self._accept)
+        self.peers = Peers(connection, address, node.clock, status=self._status, accept=self._accept)
         self._copies = Copies(node, connection, driver.record_copy)
         self._tokens = TokenSync(node, lambda: driver.configuration)
         self._tokens.behind = self._without_tokens
         self.members = _Members(node, driver, self._successors)
-        driver.peers = CommandSender(self._id, self._peers, node.sequencer.connection_broke)
+        driver.peers = CommandSender(self._id, self.peers, node.sequencer.connection_broke)
         driver.behind = lambda _source: self.must_reopen.set()
         node.sequencer.followers.refuse = driver.peers.send
         node.leadership.on_change.append(self._on_change)
         node.leadership.why_leaderless = self._why_leaderless
-        listed = self._peers.listed
+        listed = self.peers.listed
         node.feature_level.others = lambda: {name: each.latest_level for name, each in listed().items()}
         node.archives.others = lambda: {name: each.archives for name, each in listed().items()}
 
@@ -107,8 +107,8 @@ class JetStreamNode:
             self._url = f"{url.partition('://')[0]}://{advertise}"
         elif url:
             self._url = next(iter(await asyncio.to_thread(reachable_urls, url)), "")
-        await self._peers.listen()
-        for work in (self._peers.run, self._tick, self._share_tokens, self._checks.run, self._copies.run):
+        await self.peers.listen()
+        for work in (self.peers.run, self._tick, self._share_tokens, self._checks.run, self._copies.run):
             self._run(work())
         await _until(lambda: self.obstacle() is None or self.node.failed.done(), START_S)
 
@@ -134,7 +134,7 @@ class JetStreamNode:
         """Transfer leadership, finish pending requests, and close everything."""
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._connection.close)
-            stack.push_async_callback(self._peers.leave)
+            stack.push_async_callback(self.peers.leave)
             stack.push_async_callback(_cancel, self._tasks[:1])  # pending requests still need their messages
             stack.push_async_callback(self.node.close)
             await _cancel(self._tasks[1:])
@@ -159,18 +159,18 @@ class JetStreamNode:
 
     def _successors(self) -> list[str]:
         """Return the other nodes that can take over, the most up-to-date one first."""
-        others = sorted(self._peers.listed().values(), key=lambda each: -each.applied_index)
+        others = sorted(self.peers.listed().values(), key=lambda each: -each.applied_index)
         return [each.node_id for each in others if each.can_lead and self.address_of(each.node_id)]
 
     async def _tick(self) -> None:
         logged = ""
         while True:
-            self._peers.tick()
+            self.peers.tick()
             if (conflict := self._conflict()) and conflict != logged:
                 _log.error("%s", conflict)
             logged = conflict
             if self._applied >= self._target[0]:
-                known = (each.applied_index for each in self._peers.listed().values())
+                known = (each.applied_index for each in self.peers.listed().values())
                 self._target = (max([self._driver.known_index, *known]), self.node.clock.monotonic_ms())
             await asyncio.sleep(TICK_S)
 
@@ -179,7 +179,7 @@ class JetStreamNode:
         moved.set()
         if self._led != self.node.leads:
             self._led = self.node.leads
-            self._peers.announce()
+            self.peers.announce()
 
     # -- tokens ----------------------------------------------------------------------------------
 
@@ -188,7 +188,7 @@ class JetStreamNode:
         await self._tokens.run(catch_up=True)
 
     def _without_tokens(self, index: int) -> tuple[str, ...]:
-        return tuple(sorted(name for name, each in self._peers.listed().items() if each.tokens_index < index))
+        return tuple(sorted(name for name, each in self.peers.listed().items() if each.tokens_index < index))
 
     def token_obstacle(self) -> Unavailable | None:
         """Return an error until this node has the log's tokens. Its own file may lack some, or hold revoked ones."""
@@ -199,10 +199,6 @@ class JetStreamNode:
         return Unavailable(f"this node has not yet read the access tokens from the log: {why}")
 
     # -- shoal.http.leader_proxy.Leader ----------------------------------------------------------
-
-    def sessions(self) -> TunnelSessions:
-        """Create the HTTP connections to the other nodes. The caller closes them."""
-        return TunnelSessions(self._peers)
 
     def where(self) -> tuple[str, str]:
         """Return the leader's id and address, for forwarding requests. Raises Unavailable without a leader."""
@@ -217,7 +213,7 @@ class JetStreamNode:
 
     def address_of(self, node_id: str) -> str | None:
         """The address of a node, or None while that node is silent."""
-        return self._peers.address_of(node_id)
+        return self.peers.address_of(node_id)
 
     async def until_other(self, node_id: str) -> None:
         """Wait until `node_id` is no longer the leader."""
@@ -300,7 +296,7 @@ class JetStreamNode:
                 "alive": name == self._id or self.address_of(name) is not None,
                 "addresses": [],
             }
-            for name, each in sorted((self._peers.listed() | {self._id: self._status()}).items())
+            for name, each in sorted((self.peers.listed() | {self._id: self._status()}).items())
         ]
         alive = sum(bool(each["alive"]) for each in members) if self._driver.obstacle() is None else 0
         keys = ("cluster_id", "node_id", "role", "term", "commit_index", "applied_index", "disk_full")
@@ -310,7 +306,7 @@ class JetStreamNode:
             "quorum": {"size": 1, "alive": alive, "margin": alive - 1},
             "last_index": info["commit_index"],
             "last_term": info["term"],
-            "lost": list(self._peers.listed(REMEMBERED_MS).keys() - self._peers.listed().keys()),
+            "lost": list(self.peers.listed(REMEMBERED_MS).keys() - self.peers.listed().keys()),
             "met": [],
             "removed": False,
             "conflict": self._conflict(),

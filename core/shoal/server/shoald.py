@@ -191,11 +191,15 @@ class Shoald:
             return _Mode(TlsSessions(lan), partial(self._join_others, lan, clock))
         if config.mode == "jetstream":
             from shoal.jetstream.service import JetStreamNode
+            from shoal.jetstream.sessions import TunnelSessions
 
             nats = await enter(await JetStreamNode.open(config, dependencies=dependencies, clock=clock))
             self._cluster, self._node = nats, nats.node
             return _Mode(
-                nats.sessions(), lambda: nats.start(self.urls[0]), nats.token_obstacle, nats.problems
+                TunnelSessions(nats.peers),
+                lambda: nats.start(self.urls[0]),
+                nats.token_obstacle,
+                nats.problems,
             )
         self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
         await asyncio.to_thread(stand_alone, config.data_dir)

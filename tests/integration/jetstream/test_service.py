@@ -190,6 +190,16 @@ async def test_a_destructive_command_is_refused_before_it_asks_or_copies(followe
     assert not has_events(await follower.call("GET", "/v1/streams/adopted"))
 
 
+async def test_foreign_messages_on_the_subjects_of_nodes_are_ignored_with_one_warning(
+    three, follower, caplog
+):
+    connection, random = three.up["n1"].node._connection, Random(3)
+    for size in range(100):
+        await connection.client.publish(f"{connection.names.forward}.all", random.randbytes(size))
+    await until(lambda: caplog.text.count("no node has sent") == len(three.up), poll_s=0.01)
+    assert (await follower.call("GET", "/v1/cluster/progress")).status == 200
+
+
 async def test_leadership_is_transferred_to_the_named_node(three, follower):
     name = (await follower.call("GET", "/v1/cluster")).json["node_id"]
     assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n9"})).status == 400
@@ -252,7 +262,7 @@ async def test_every_node_can_be_thrown_away(cluster):
 @pytest.mark.soak
 async def test_a_silent_node_leaves_the_list_but_its_alarm_keeps_firing(cluster, monkeypatch):
     first, second = await cluster.grow(2)
-    monkeypatch.setattr(second.node._peers, "_send", lambda *_: False)
+    monkeypatch.setattr(second.node.peers, "_send", lambda *_: False)
     monkeypatch.setattr(peers, "LISTED_MS", 1)
     await until(lambda: first.node.address_of("n2") is None, poll_s=0.05)
     assert [each["id"] for each in first.node.view()["members"]] == ["n1"]
