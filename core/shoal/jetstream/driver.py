@@ -60,6 +60,9 @@ _SUBJECTS: Final = {
     RecordKind.BARRIER: "barrier",
     RecordKind.COPY: "copy",
 }
+_WRONG_SEQUENCE: Final = frozenset({10071, 10164})
+_STORAGE_LIMIT: Final = frozenset({10002, 10047})
+_SERVER_FULL: Final = 10023
 _ANY_ENTRY: Final = (Entry(0, 0, Kind.NORMAL),)
 
 _log = logging.getLogger("shoal.jetstream")
@@ -69,14 +72,12 @@ class _ApiError(msgspec.Struct):
     err_code: int = 0
     description: str = ""
 
-    @property
-    def refusal(self) -> Refusal:
-        if self.err_code in {10071, 10164}:
+    def refusal(self, *, replicated: bool) -> Refusal:
+        if self.err_code in _WRONG_SEQUENCE:
             return "sequence"
-        # 10077 also reports failed writes, after which other servers may have stored the message.
-        if self.err_code in {10002, 10047} or (self.err_code == 10077 and "maximum" in self.description):
-            return "full"
-        return "unknown"
+        # Only these are known to be checked before other servers get the message.
+        over_limit = self.err_code in _STORAGE_LIMIT or "maximum bytes exceeded" in self.description
+        return "full" if over_limit or (self.err_code == _SERVER_FULL and not replicated) else "unknown"
 
 
 class _Ack(msgspec.Struct):
@@ -117,7 +118,8 @@ class JetStreamDriver:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._asking: set[asyncio.Task[int]] = set()
         self._waiting: set[asyncio.Future[Proposed | BaseException]] = set()
-        self._running = self._performing = self._barrier_scheduled = self._warned = False
+        self._running = self._performing = self._barrier_scheduled = False
+        self._quiet_until_ms: dict[object, int] = {}
         self._seen: object = None
         self._fetching = 0
         self._next_full_transfer_ms = 0
@@ -281,7 +283,16 @@ class JetStreamDriver:
             self._log.acknowledged(record_id, ack.seq, now_ms)
         else:
             reason = escape_lines(f"NATS refused an entry: {error.description} ({error.err_code})")
-            self._log.refused(record_id, error.refusal, reason, now_ms)
+            why = error.refusal(replicated=self._watch.replicas != 1)
+            if why != "sequence":
+                self._warn(error.err_code, reason)
+            self._log.refused(record_id, why, reason, now_ms)
+
+    def _warn(self, topic: object, text: str) -> None:
+        """Log a warning, but at most one a minute for each topic."""
+        if self._now_ms() >= self._quiet_until_ms.get(topic, 0):
+            self._quiet_until_ms[topic] = self._now_ms() + 60_000
+            _log.warning("%s", text)
 
     # -- following -------------------------------------------------------------------------------
 
@@ -292,12 +303,10 @@ class JetStreamDriver:
             self._log.known = max(self._log.known, sequence)
             return
         record = decode(message.data)
-        if record is None and not self._warned:
-            self._warned = True
-            _log.warning(
-                "message %d of the stream is not from shoal and is skipped: let only nodes publish on %s.*",
-                sequence,
-                self._names.log,
+        if record is None:
+            advice = f"let only nodes publish on {self._names.log}.*"
+            self._warn(
+                "foreign", f"message {sequence} of the stream is not from shoal and is skipped: {advice}"
             )
         self._log.received(sequence, record, now_ms)
 

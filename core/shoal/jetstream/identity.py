@@ -69,6 +69,8 @@ class StreamWatch:
         self._now_ms = now_ms
         self._missing_since_ms: int | None = None
         self._wanted = 0
+        self.replicas = 0
+        """How many servers stored the stream at the latest check."""
         self.problem: str | None = None
         """What the latest check found wrong."""
 
@@ -96,6 +98,7 @@ class StreamWatch:
         then.last_id = replay.last_id
         try:
             state = await stream_state(self._connection, CHECK_S)
+            self.replicas = state.replicas
             if state.created != self._created:
                 await self._adopt(state.created, then)
             # Any server may report the state, even without a quorum. Only the stream's leader returns messages.

@@ -227,6 +227,13 @@ async def test_a_full_stream_refuses_an_entry_and_continues_when_it_has_space(la
     assert (only.payloads, only.driver.obstacle()) == ([b"small"], None)
 
 
+async def test_a_full_server_refuses_entries_at_once(lab: Lab, caplog: pytest.LogCaptureFixture) -> None:
+    only = await lab.replica("a", lab.servers(1, jetstream="sync_interval: always, max_file_store: 1MB").urls)
+    outcomes = [await only.propose(bytes(600_000)) for _ in range(4)]
+    assert [type(outcome) for outcome in outcomes] == [Proposed, Proposed, DiskFull, DiskFull]
+    assert caplog.text.count("insufficient resources") == 1
+
+
 async def test_a_node_whose_next_entry_was_purged_asks_for_a_copy(lab: Lab) -> None:
     await lab.replica("a")
     follower = await lab.replica("b")
