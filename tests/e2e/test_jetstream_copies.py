@@ -36,6 +36,7 @@ async def write(urls: list[str], acknowledged: list[int]) -> None:
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(300)
 async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
