@@ -220,7 +220,7 @@ class Copies:
             raise Unavailable(
                 f"the log cannot be purged below entry {index}, which this node has not applied"
             )
-        if index > 1:  # for NATS, 0 and 1 mean all messages
+        if index > 1:  # NATS takes 0 to mean all messages, and some versions did the same with 1
             await self._connection.api(f"STREAM.PURGE.{self._connection.names.stream}", {"seq": index})
 
     def _spare_bytes(self) -> int:

@@ -36,8 +36,8 @@ from shoal.storage.transfer.file_copy import file_names, remove_identity
 
 async def restore_log(
     backups: Sequence[BackupFile], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
-) -> Sequence[str]:
-    """Fill the log that `config` names, and return the warnings about the servers.
+) -> None:
+    """Fill the log that `config` names.
 
     `progress` is called, on any thread, with the size of each piece that is read or uploaded. Raises ConfigError if
     the log is not empty, InvalidRequest if the files do not form a chain, Unavailable, DiskFull and StorageError.
@@ -45,12 +45,10 @@ async def restore_log(
     connection = await connect(config, "restore")
     try:
         await ensure_streams(connection)
-        checks = ServerChecks(connection)
-        await checks.start()
+        await ServerChecks(connection).start()
         await _require_empty(connection, backups[-1].foot.index)
         copy = await _store(backups, connection, dependencies, progress)
         await _begin_log(connection, copy, dependencies.entropy)
-        return checks.warnings
     finally:
         await connection.close()
 

@@ -112,7 +112,8 @@ async def test_a_purge_beyond_the_end_is_refused_and_one_below_entry_1_removes_n
     async with log.node("a") as leader:
         with pytest.raises(Unavailable, match="has not applied"):
             await log.copies(leader).purge_below(leader.consensus.commit_index + 100)
-        await log.copies(leader).purge_below(1)
+        for index in (0, 1):
+            await log.copies(leader).purge_below(index)
         assert (await stream_state(log.connection)).first_seq == 1
 
 
@@ -165,14 +166,18 @@ async def test_a_former_leader_that_continues_its_copy_harms_none_of_its_success
             await written.wait()
         await former.consensus.hand_over(20, "b")
         await until(lambda: successor.leads, poll_s=0.002)
-        made = await two_copies(log, successor)
-        resumed.set()
-        with pytest.raises(NoLeader):
-            await late
-        assert await log.folders() > {copy.folder for copy in made}
+
+        async def record_after_the_former_leader(payload: bytes) -> None:
+            resumed.set()
+            with pytest.raises(NoLeader):
+                await late
+            await successor.consensus.record_copy(payload)
+
+        made = await Copies(successor, log.connection, record_after_the_former_leader).make()
+        assert made.folder in await log.folders()
         await assert_starts_like(log, "new", successor)
         latest = await log.copies(successor).make()
-        assert await log.folders() == {made[1].folder, latest.folder}
+        assert await log.folders() == {made.folder, latest.folder}
 
 
 async def test_a_copy_that_reads_back_wrong_is_not_recorded(

@@ -46,6 +46,7 @@ Examples:
 )
 @click.option("--nats-credentials", metavar="FILE", help="The credentials file for NATS.")
 @click.option("--nats-ca", metavar="FILE", help="The authority that signed the certificates of NATS (PEM).")
+@click.option("--nats-monitor", metavar="URLS", help="The monitoring ports of NATS, to check that it syncs.")
 @click.option(
     "--config",
     metavar="FILE",
@@ -65,6 +66,7 @@ def restore(
     nats: str | None,
     nats_credentials: str | None,
     nats_ca: str | None,
+    nats_monitor: str | None,
     config: str | None,
     node_id: str | None,
     cluster_id: str | None,
@@ -89,7 +91,12 @@ def restore(
     from shoal.storage.dependencies import Dependencies
     from shoal.storage.transfer.backup_file import BackupFile
 
-    for_nats = {"nats.servers": nats, "nats.credentials_file": nats_credentials, "nats.ca_file": nats_ca}
+    for_nats = {
+        "nats.servers": nats,
+        "nats.credentials_file": nats_credentials,
+        "nats.ca_file": nats_ca,
+        "nats.monitor_urls": nats_monitor,
+    }
     settings = _settings(data_dir, for_nats, {"config": config, "node_id": node_id, "cluster_id": cluster_id})
     with LongWork("checking the files", in_bytes=True) as work:
         backups = [BackupFile(path, work.advance) for path in files]
@@ -101,8 +108,7 @@ def restore(
             else:
                 from shoal.jetstream.restore import restore_log
 
-                for warning in asyncio.run(restore_log(backups, settings, Dependencies(), work.advance)):
-                    note(one_line(f"warning: {warning}"))
+                asyncio.run(restore_log(backups, settings, Dependencies(), work.advance))
                 cluster_id = settings.cluster_id
         except DiskFull as error:
             raise Failure(error.detail, UNAVAILABLE) from error
@@ -124,7 +130,7 @@ def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dic
             raise click.UsageError("leave out --node-id, because --nats creates no node")
         return read_config({**given, **for_nats, "mode": "jetstream"}, os.environ)
     if any(for_nats.values()):
-        raise click.UsageError("--nats-credentials and --nats-ca need --nats")
+        raise click.UsageError("--nats-credentials, --nats-ca and --nats-monitor need --nats")
     settings = read_config({**given, "data_dir": str(data_dir)}, os.environ)
     if settings.mode == "jetstream":
         raise click.UsageError("the configuration has the mode jetstream: give --nats instead of --data-dir")
