@@ -17,7 +17,7 @@ from shoal.system.safe_output import forget_unprinted, open_standard_files, prin
 from shoal.system.text_files import read_text
 from shoal.system.utf8_mode import use_utf8
 
-_REPEATED = frozenset({"store", "seeds", "archives"})
+_REPEATED = frozenset({"store", "seeds", "archives", "nats.servers"})
 _EPILOG = """\
 Each option can also be set as an environment variable (SHOAL_DATA_DIR, ...) or as a key in the TOML file (data_dir).
 The command line takes precedence over the environment, and the environment over the file. All options are optional.

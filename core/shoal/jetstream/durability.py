@@ -48,6 +48,8 @@ class ServerChecks:
         """Repeat the checks until the task is cancelled, since servers and streams can be reconfigured."""
         while True:
             await asyncio.sleep(interval_s)
+            if self._connection.problem:  # Only a new connection repeats a subscription that was denied.
+                await self._connection.client.force_reconnect()
             try:
                 await check_streams(self._connection)
                 self._report(await check_servers(self._connection))

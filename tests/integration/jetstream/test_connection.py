@@ -106,10 +106,29 @@ async def test_a_denied_message_is_a_warning_and_a_denied_subscription_is_a_prob
         await until(lambda: connection.names.beat in (connection.problem or ""), poll_s=0.01)
 
 
+async def test_a_denied_subscription_works_once_the_permission_is_given(secure: SimpleNamespace) -> None:
+    file = secure.accounts.user(sub={"deny": ["shoal-beat.>"]})
+    async with connected(secure.urls, ca_file=secure.ca, credentials_file=file) as connection:
+        subscription = await connection.client.subscribe(connection.names.beat)
+        await until(lambda: connection.problem, poll_s=0.01)
+        assert secure.accounts.user() == file
+        running = asyncio.create_task(ServerChecks(connection).run(0.01))
+        await until(lambda: not connection.problem, poll_s=0.01)
+        running.cancel()
+        await asyncio.wait([running])
+        await connection.client.publish(connection.names.beat, b"heard")
+        assert (await subscription.next_msg(20)).data == b"heard"
+
+
 async def test_the_system_account_shows_the_sync_setting(secure: SimpleNamespace) -> None:
     login = {"ca_file": secure.ca, "credentials_file": secure.accounts.user()}
     for system in (True, False):
-        file = secure.accounts.user("system", system=system)
+        file = secure.accounts.user(
+            "system",
+            system=system,
+            pub={"allow": ["$SYS.REQ.SERVER.PING.VARZ"]},
+            sub={"allow": ["shoal-inbox.>"]},
+        )
         async with connected(secure.urls, system_credentials_file=file, **login) as connection:
             await ensure_streams(connection)
             assert bool(await check_servers(connection)) is not system

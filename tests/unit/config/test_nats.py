@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from shoal.__main__ import parser, read_config
 from shoal.config import load
 from shoal.errors import ConfigError
 
@@ -80,3 +81,8 @@ def test_arbitrary_text_is_refused_or_gives_urls_that_can_be_dialled() -> None:
             assert address.port
             assert (address.hostname, address.port, address.username) == (url.hostname, url.port, None)
     assert accepted > 50
+
+
+def test_a_repeated_option_adds_servers() -> None:
+    arguments = parser().parse_args(["--mode", "jetstream", "--nats", "a,b", "--nats", "c"])
+    assert len(read_config(vars(arguments), {}).nats.servers) == 3
