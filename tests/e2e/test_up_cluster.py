@@ -363,3 +363,14 @@ async def test_the_events_on_jetstream_outlive_the_nodes_and_a_dead_server_is_re
             assert await running.stored(node) == ["kept"]
         os.kill(servers[1]["pid"], signal.SIGKILL)
         await asyncio.wait_for(running.process.stderr.readuntil(b"NATS server s2 ended"), PATIENCE_S)
+
+
+@pytest.mark.soak
+async def test_a_new_node_on_jetstream_is_announced_although_the_log_holds_tokens(tmp_path: Path) -> None:
+    await asyncio.to_thread(TokenFile(tmp_path / "data" / "n1").add, "admin", name="mine")
+    for count in (1, 2):
+        async with on_jetstream(tmp_path / "data", count) as (running, _):
+            async with running.session.get(f"{running.nodes[-1]['url']}/v1/events") as response:
+                assert response.status == 401
+            running.process.send_signal(signal.SIGINT)
+            assert await asyncio.wait_for(running.process.wait(), PATIENCE_S) == 0

@@ -91,6 +91,8 @@ class LocalCluster:
 
     def kill_all(self) -> None:
         """Send SIGKILL to all nodes."""
+        for task in self._watching.values():
+            task.cancel()
         for node in self.nodes.values():
             node.child.kill()
 

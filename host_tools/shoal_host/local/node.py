@@ -116,7 +116,7 @@ async def start_node(
     child = await Child.start(name, shoald_arguments(data_dir, listen, options), on_output=on_output)
     url = url_of(listen)
     try:
-        info = await _until_ready(child, url, token.text, "/readyz" if wait_ready else "/livez")
+        info = await _until_ready(child, url, token, "/readyz" if wait_ready else "/livez")
     except Died as error:
         # shoald's exit code is generic, so open the data directory in this process to get the specific error. Skip this
         # if there are `options`: the node may be a cluster member, whose directory must not be opened as a single node.
@@ -186,7 +186,7 @@ async def is_ok(session: aiohttp.ClientSession, url: str) -> bool:
     return False
 
 
-async def _until_ready(child: Child, url: str, token: str | None, path: str) -> dict[str, Any]:
+async def _until_ready(child: Child, url: str, token: OwnToken, path: str) -> dict[str, Any]:
     info = await unless_exited(child.process, _info_when_ok(url, token, path), READY_S)
     if info is not None:
         return info
@@ -195,10 +195,18 @@ async def _until_ready(child: Child, url: str, token: str | None, path: str) -> 
     raise Unavailable(f"shoald was not ready within {READY_S:g} s; --logs shows its log")
 
 
-async def _info_when_ok(url: str, token: str | None, path: str) -> dict[str, Any]:
+async def _info_when_ok(url: str, token: OwnToken, path: str) -> dict[str, Any]:
     """Poll `path` until it responds with 200, then return the node's `/v1/info`."""
-    async with _session(token) as session:
+    used = token.text
+    async with _session(used) as session:
         await poll(partial(is_ok, session, url + path))
+    await asyncio.to_thread(
+        token.renew
+    )  # A new node may have learned from its cluster that tokens are required.
+    async with _session(token.text) as session:
+        if token.text != used:
+            with suppress(TimeoutError):
+                await poll(partial(_accepts_token, session, url))
         return await poll(partial(_info_when_served, session, url))
 
 
