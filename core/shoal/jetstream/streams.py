@@ -17,6 +17,7 @@ _NO_PEERS: Final = 10005
 _NEEDS_LIMIT: Final = 10113
 _NOT_ENABLED: Final = frozenset({10039, 10076})  # for the account, on the server
 _CREATE_ATTEMPTS: Final = 20
+_FIRST_ELECTION_S: Final = 25.0  # A new stream may need a second round of up to nine seconds.
 
 
 class StreamState(msgspec.Struct, frozen=True):
@@ -65,7 +66,7 @@ def _replicas(connection: Connection) -> int:
 async def _ensure(connection: Connection, required: Document, *, create: bool) -> Document:
     name = required["name"]
     try:
-        info = await _info(connection, name)
+        info = await _info(connection, name, _FIRST_ELECTION_S if create else PATIENCE_S)
     except NotFound:
         if not create:
             raise
@@ -79,7 +80,7 @@ async def _ensure(connection: Connection, required: Document, *, create: bool) -
     return info
 
 
-async def _info(connection: Connection, name: str, patience_s: float = PATIENCE_S) -> Document:
+async def _info(connection: Connection, name: str, patience_s: float) -> Document:
     try:
         return await connection.api(f"STREAM.INFO.{name}", patience_s=patience_s)
     except ApiError as error:
@@ -96,10 +97,10 @@ async def _create(connection: Connection, required: Document) -> Document:
     attempts = 0
     while True:
         try:
-            return await connection.api(f"STREAM.CREATE.{name}", request)
+            return await connection.api(f"STREAM.CREATE.{name}", request, _FIRST_ELECTION_S)
         except ApiError as error:
             if error.err_code == _NAME_IN_USE:  # Another node was faster.
-                return await _info(connection, name)
+                return await _info(connection, name, _FIRST_ELECTION_S)
             if error.transient:
                 raise
             if error.err_code == _NEEDS_LIMIT:
