@@ -27,6 +27,12 @@ CONTAINERFILE = (DEPLOY / "Containerfile").read_text().replace("\\\n", " ")
 (STATEFULSET,) = (found for found in OBJECTS if found["kind"] == "StatefulSet")
 POD: dict[str, Any] = STATEFULSET["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
+JETSTREAM: dict[str, Any] = {
+    found["kind"]: found["spec"]
+    for found in yaml.safe_load_all((DEPLOY / "kubernetes-jetstream.yaml").read_text())
+}
+JETSTREAM_POD: dict[str, Any] = JETSTREAM["Deployment"]["template"]["spec"]
+(JETSTREAM_CONTAINER,) = JETSTREAM_POD["containers"]
 IDS = [10001, 10001, 10001]
 
 
@@ -35,11 +41,11 @@ def service(name: str) -> dict[str, Any]:
     return spec
 
 
-def environ(pod: str = "shoal-0") -> dict[str, str]:
+def environ(pod: str = "shoal-0", container: dict[str, Any] = CONTAINER) -> dict[str, str]:
     """The environment as the kubelet builds it: a value may refer to variables that are defined before it."""
     fields = {"metadata.name": pod, "status.podIP": "10.1.2.3"}
     made: dict[str, str] = {}
-    for variable in CONTAINER["env"]:
+    for variable in container["env"]:
         if "valueFrom" in variable:
             made[variable["name"]] = fields[variable["valueFrom"]["fieldRef"]["fieldPath"]]
         else:
@@ -97,8 +103,9 @@ def test_a_pod_advertises_an_address_that_clients_can_reach() -> None:
 
 
 @pytest.mark.parametrize("probe", ["startupProbe", "readinessProbe", "livenessProbe"])
-def test_probes_use_routes_that_need_no_token(probe: str) -> None:
-    asked = CONTAINER[probe]["httpGet"]
+@pytest.mark.parametrize("container", [CONTAINER, JETSTREAM_CONTAINER], ids=["raft", "jetstream"])
+def test_probes_use_routes_that_need_no_token(probe: str, container: dict[str, Any]) -> None:
+    asked = container[probe]["httpGet"]
     assert asked["path"] in open_paths()
     assert asked["path"] == ("/readyz" if probe == "readinessProbe" else "/livez")
     assert asked["port"] == "http"
@@ -159,6 +166,55 @@ def test_the_image_uses_this_release_and_pinned_dependencies() -> None:
     assert CONTAINER["image"] == f"shoal:{shoal.__version__}"
     assert set(re.findall(r"^FROM (\S+)", CONTAINERFILE, re.MULTILINE)) == {"python:${PYTHON}-slim-bookworm"}
     assert "ENV PIP_CONSTRAINT=/source/constraints.txt" in CONTAINERFILE
+
+
+def on_jetstream() -> Config:
+    """The configuration of a pod of the Deployment, with the longest name that Kubernetes gives a pod."""
+    variables = image_environ() | environ("shoal-jetstream-".ljust(63, "x"), JETSTREAM_CONTAINER)
+    assert unknown_variables(variables) == []
+    return load({}, variables, None)
+
+
+def test_pods_on_jetstream_serve_clients_and_need_no_port_for_each_other() -> None:
+    config = on_jetstream()
+    host, port = split_address(config.listen)
+    assert (config.mode, host) == ("jetstream", "10.1.2.3")
+    assert JETSTREAM_CONTAINER["ports"] == [{"name": "http", "containerPort": port}]
+    assert JETSTREAM["Service"]["ports"] == [{"name": "http", "port": port, "targetPort": "http"}]
+    assert "jetstream" in re.findall(r"^ARG EXTRAS=(.*)$", CONTAINERFILE, re.MULTILINE)[0].split(",")
+
+
+def test_pods_on_jetstream_have_the_image_and_the_confinement_of_the_others() -> None:
+    for name in ("securityContext", "enableServiceLinks", "automountServiceAccountToken"):
+        assert JETSTREAM_POD[name] == POD[name]
+    for name in ("securityContext", "image"):
+        assert JETSTREAM_CONTAINER[name] == CONTAINER[name]
+
+
+def test_pods_on_jetstream_have_a_cache_and_the_credentials_for_nats() -> None:
+    config = on_jetstream()
+    volumes = {volume["name"]: volume for volume in JETSTREAM_POD["volumes"]}
+    paths = {mount["name"]: Path(mount["mountPath"]) for mount in JETSTREAM_CONTAINER["volumeMounts"]}
+    assert paths.keys() == volumes.keys()
+    assert paths["cache"] == config.data_dir
+    assert "ephemeral" in volumes["cache"]
+    files = {paths["nats"] / item["path"] for item in volumes["nats"]["secret"]["items"]}
+    assert files == {config.nats.credentials_file, config.nats.ca_file}
+    assert all(url.startswith("tls://") for url in config.nats.servers)
+
+
+def test_a_rolling_update_on_jetstream_waits_for_each_new_pod() -> None:
+    deployment, startup = JETSTREAM["Deployment"], JETSTREAM_CONTAINER["startupProbe"]
+    assert deployment["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+    assert deployment["progressDeadlineSeconds"] > startup["periodSeconds"] * startup["failureThreshold"]
+    _, delay_s = JETSTREAM_CONTAINER["lifecycle"]["preStop"]["exec"]["command"]
+    assert JETSTREAM_POD["terminationGracePeriodSeconds"] > int(delay_s) + DRAIN_S
+    (spread,) = JETSTREAM_POD["topologySpreadConstraints"]
+    assert spread["whenUnsatisfiable"] == "ScheduleAnyway"
+    labels = deployment["template"]["metadata"]["labels"]
+    chosen = [JETSTREAM["PodDisruptionBudget"]["selector"], spread["labelSelector"], deployment["selector"]]
+    assert chosen == [{"matchLabels": labels}] * len(chosen)
+    assert JETSTREAM["Service"]["selector"] == labels != service("shoal")["selector"]
 
 
 UNIT = DEPLOY / "shoald.service"
