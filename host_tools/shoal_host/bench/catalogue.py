@@ -25,7 +25,7 @@ from shoal_host.bench.scenarios import (
     wear,
     writes,
 )
-from shoal_host.bench.scenarios.cluster import comparison, disks, embedded, outages
+from shoal_host.bench.scenarios.cluster import comparison, disks, embedded, jetstream, outages
 
 SCENARIOS: Final[Mapping[str, Scenario]] = {
     scenario.name: scenario
@@ -61,6 +61,10 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("cluster-paused", "three nodes: the leader paused", outages.paused),
         Scenario("cluster-slow-disk", "three nodes: elections while disks are slow or stall", disks.slow),
         Scenario("cluster-hung-disk", "three nodes: the leader's disk hangs for 10 s", disks.hung),
+        Scenario("jetstream", "on NATS: embedded appends, compared with nats-py and Raft", jetstream.appends),
+        Scenario("jetstream-http", "on NATS: HTTP compared with Raft; CPU time per event", jetstream.http),
+        Scenario("jetstream-killed", "on NATS: the leader killed repeatedly", jetstream.killed),
+        Scenario("jetstream-new-node", "on NATS: a new node starts from a large copy", jetstream.new_node),
         Scenario("backup", "backups, and appends during them", backup.rows),
         Scenario("removal", "appends while many old events are removed", removal.rows),
         Scenario("accel", "the native and the pure versions of shoal.accel", acceleration.modules),

@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import gzip
 import time
+import uuid
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -17,7 +20,7 @@ from shoal_host.bench.harness.workload import COMMON_TYPE, RARE_TYPE, payload
 
 _encode: Final = msgspec.json.Encoder().encode
 _HEAD_END: Final = b"\r\n\r\n"
-_CREATED: Final = b"HTTP/1.1 201"
+_SUCCESS: Final = b"HTTP/1.1 20"
 WARM_UP_S: Final = 0.3
 
 Append = Callable[[], Awaitable[object]]
@@ -66,7 +69,7 @@ class Connection(asyncio.Protocol):
         end = head_end + len(_HEAD_END) + content_length(self._buffer[:head_end])
         if len(self._buffer) < end:
             return
-        if not self._buffer.startswith(_CREATED):
+        if not self._buffer.startswith(_SUCCESS):
             self._fail(RuntimeError(f"the server responded with {self._buffer[:300]!r}"))
             return
         self.took_s.append(time.perf_counter() - self._sent_at)
@@ -96,11 +99,11 @@ def post(path: str, body: bytes) -> bytes:
     return request("POST", path, body)
 
 
-def request(method: str, path: str, body: bytes = b"", accept: str = "*/*") -> bytes:
-    """Encode a request with an optional JSON body."""
+def request(method: str, path: str, body: bytes = b"", accept: str = "*/*", headers: str = "") -> bytes:
+    """Encode a request with an optional JSON body. Each line of `headers` must end with CRLF."""
     head = (
         f"{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nAccept: {accept}\r\n"
-        f"Content-Length: {len(body)}\r\n\r\n"
+        f"{headers}Content-Length: {len(body)}\r\n\r\n"
     )
     return head.encode() + body
 
@@ -128,6 +131,29 @@ async def run_load(ports: list[int], connections: int, seconds: float, prefix: s
         return next_request
 
     return await _measure(_converse(ports, [appends(f"{prefix}-{number}") for number in range(connections)]))
+
+
+@on_best_loop
+async def run_sites(ports: list[int], sites: int, seconds: float, batch: int) -> Load:
+    """Send the requests of outputs, with one connection for each site and `batch` events in each request.
+
+    The connections are spread over `ports`. Runs in a child process.
+    """
+    end = time.perf_counter() + seconds
+
+    def next_request(site: int) -> bytes | None:
+        if time.perf_counter() >= end:
+            return None
+        event = {"stream_id": f"site-{site}/readings", "event_type": COMMON_TYPE}
+        events = [
+            event
+            | {"event_id": str(uuid.uuid4()), "occurred_at": time.time_ns() // 1000, "data": payload(at)}
+            for at in range(batch)
+        ]
+        body = gzip.compress(_encode({"events": events}), compresslevel=1)
+        return request("POST", "/v1/copies", body, headers="Content-Encoding: gzip\r\n")
+
+    return await _measure(_converse(ports, [partial(next_request, site) for site in range(sites)]))
 
 
 async def _measure(requests: Awaitable[list[float]]) -> Load:

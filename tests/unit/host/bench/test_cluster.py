@@ -64,13 +64,6 @@ def test_rivals_are_compared_round_by_round() -> None:
     assert verdicts(http) == {"ahead of nats": False}
 
 
-def test_nats_syncs_before_it_responds() -> None:
-    text = nats.configuration("s0", 1, 2, "nats://127.0.0.1:3", Path("data"))
-    assert "sync_interval: always" in text
-    assert 'store_dir: "data"' in text
-    assert "listen: 127.0.0.1:2, routes: [nats://127.0.0.1:3]" in text
-
-
 async def test_a_publish_is_retried_while_nats_processes_the_previous_message() -> None:
     from nats.js import errors
 
@@ -93,15 +86,12 @@ async def test_a_publish_is_retried_while_nats_processes_the_previous_message() 
     assert expected == ["0", "1", "1", "3"]
 
 
-def test_server_binaries_are_found_once_they_are_installed(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_etcd_is_found_once_it_is_installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setattr("sys.executable", str(tmp_path / "python"))
-    assert etcd.binary() is nats.binary() is None
-    for name in ("etcd", "nats-server"):
-        (tmp_path / name).touch(mode=0o700)
-    assert (etcd.binary(), nats.binary()) == (str(tmp_path / "etcd"), str(tmp_path / "nats-server"))
+    assert etcd.binary() is None
+    (tmp_path / "etcd").touch(mode=0o700)
+    assert etcd.binary() == str(tmp_path / "etcd")
 
 
 async def test_every_writer_has_one_append_in_flight() -> None:

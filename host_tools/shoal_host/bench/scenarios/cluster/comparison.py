@@ -16,6 +16,7 @@ from shoal_host.bench.harness.probe import probe_disk
 from shoal_host.bench.harness.processes import call
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, Target, at_least, latency_details
 from shoal_host.bench.scenarios.cluster import etcd, nats, shoal_nodes
+from shoal_host.local.nats_servers import find_server
 
 CONNECTIONS: Final = 64
 
@@ -43,7 +44,7 @@ RIVALS: Final = (
     Rival(
         "nats",
         "NATS JetStream R3, sync always, nats-py",
-        nats.binary,
+        find_server,
         nats.servers,
         nats.run_load,
         "pip install 'shoal[bench]'",

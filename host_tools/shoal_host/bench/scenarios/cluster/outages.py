@@ -11,9 +11,10 @@ from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.rows import Row, Spread, at_most
 from shoal_host.bench.scenarios.cluster import shoal_nodes
 from shoal_host.bench.scenarios.cluster.outage_clients import AckLog, clients, until
+from shoal_host.local.cluster_layout import cluster_options
 
 if TYPE_CHECKING:
-    from shoal_host.local.cluster import LocalCluster
+    from shoal_host.local.cluster import LocalCluster, Options
 
 CLIENTS: Final = 6
 _PAUSE_S: Final = 1.5
@@ -23,13 +24,21 @@ _PAUSED_S: Final = 8.0
 
 
 async def killed(bench: Bench) -> list[Row]:
-    """Repeatedly kill the leader, and measure the time until an append sent after the kill is acknowledged."""
+    """Measure the outage after the leader of a Raft cluster is killed."""
+    return [killed_row(*await kill_leaders(bench, bench.sizes.kills, cluster_options))]
+
+
+async def kill_leaders(bench: Bench, trials: int, options: Options) -> tuple[list[float], list[str]]:
+    """Repeatedly kill the leader. Return the seconds from each kill to the ack of a later append, and all errors."""
     took: list[float] = []
     directory = bench.fresh("killed")
     places = await shoal_nodes.places(directory)
     urls = [place.url for place in places]
-    async with shoal_nodes.running_cluster(places) as cluster, clients(urls, CLIENTS, "killed") as ack_log:
-        for trial in range(bench.sizes.kills):
+    async with (
+        shoal_nodes.running_cluster(places, options) as cluster,
+        clients(urls, CLIENTS, "killed") as ack_log,
+    ):
+        for trial in range(trials):
             await asyncio.sleep(_PAUSE_S)
             leader = await _leader(cluster)
             fault_at = time.monotonic()
@@ -39,7 +48,7 @@ async def killed(bench: Bench) -> list[Row]:
             await cluster.restart(leader)
             await cluster.until_led()
     bench.done_with(directory)
-    return [killed_row(took, ack_log.errors)]
+    return took, ack_log.errors
 
 
 def killed_row(took: list[float], errors: list[str]) -> Row:

@@ -15,11 +15,11 @@ from shoal_host.bench.harness.load import Append, Load, drive
 from shoal_host.bench.harness.processes import JobFailed, on_best_loop
 from shoal_host.bench.harness.workload import new_events
 from shoal_host.local.children import discard
-from shoal_host.local.cluster_layout import Place, places_on_free_ports
+from shoal_host.local.cluster_layout import Place, cluster_options, places_on_free_ports
 
 if TYPE_CHECKING:
     from shoal.client import RemoteStore
-    from shoal_host.local.cluster import LocalCluster
+    from shoal_host.local.cluster import LocalCluster, Options
 
 
 async def places(directory: Path) -> list[Place]:
@@ -28,11 +28,13 @@ async def places(directory: Path) -> list[Place]:
 
 
 @asynccontextmanager
-async def running_cluster(layout: list[Place]) -> AsyncIterator[LocalCluster]:
+async def running_cluster(
+    layout: list[Place], options: Options = cluster_options
+) -> AsyncIterator[LocalCluster]:
     """Start the nodes, wait for a leader, and stop the nodes when the `with` block ends. Raises JobFailed."""
     from shoal_host.local.cluster import LocalCluster
 
-    running = LocalCluster(layout, discard)
+    running = LocalCluster(layout, discard, options)
     try:
         await running.start()
         await running.until_led()
