@@ -23,6 +23,7 @@ import psutil
 import pytest
 
 from shoal_host.local.cluster_layout import free_ports
+from shoal_host.local.nats_servers import find_server
 from tests.support.fixtures.micropython import needs_micropython
 from tests.support.processes.shoald import Shoald, clean_environ, free_port
 
@@ -168,6 +169,28 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
             TITLED["client"].expected_output,
             await output_of(sys.executable, "-c", step("client"), cwd=tmp_path),
         )
+
+
+@pytest.mark.skipif(find_server() is None, reason="install nats-server 2.14.3 or later")
+async def test_two_boards_feed_three_nodes_on_jetstream(tmp_path: Path) -> None:
+    block = TITLED["jetstream"]
+    port = re.compile(r"\b(?:46\d\d|[48]222)\b")
+    written = set(port.findall(block.text))
+    free = dict(zip(written, map(str, free_ports(len(written))), strict=True))
+    script = (
+        f'PATH="{Path(find_server() or "").parent}:$PATH"\n{port.sub(lambda hit: free[hit[0]], block.text)}'
+    )
+    # If the script hangs, `timeout` ends the whole process group, and so the servers in the background too.
+    command = (
+        "timeout",
+        str(PATIENCE_S - 5),
+        "bash",
+        "-ec",
+        f"trap 'kill -9 $(jobs -p); wait' EXIT; {script}",
+    )
+    assert_printed(block.expected_output, await output_of(*command, cwd=tmp_path))
+    logs = await asyncio.to_thread(lambda: "".join(log.read_text() for log in tmp_path.glob("node-*.log")))
+    assert "sync_interval" not in logs
 
 
 @needs_micropython
