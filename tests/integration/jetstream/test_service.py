@@ -222,7 +222,8 @@ async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster
     allowed, catch_up = asyncio.Event(), token_sync.TokenSync._catch_up
 
     async def delayed(sync):
-        await allowed.wait()
+        if sync is not first.node._tokens:
+            await allowed.wait()
         await catch_up(sync)
 
     monkeypatch.setattr(token_sync.TokenSync, "_catch_up", delayed)
