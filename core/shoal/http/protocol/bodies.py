@@ -32,6 +32,8 @@ P = ParamSpec("P")
 SentObject = Annotated[msgspec.Raw, Meta(extra_json_schema={"type": ["object", "null"]})]
 """A JSON object or null, kept as the bytes that the client sent."""
 
+_SMALL_GZIP_BYTES: Final = 1024
+"""Bodies up to this size are decompressed on the event loop. They expand to a megabyte at most."""
 LARGE_BYTES: Final = 256 * 1024
 """Bodies above this size are decoded in a thread, because they would block the event loop for milliseconds."""
 
@@ -85,7 +87,11 @@ class BodyReader:
         if encoding not in {"", "identity", "gzip"}:
             raise UnsupportedMediaType("Content-Encoding must be gzip or absent", pointer="Content-Encoding")
         raw = await self._as_sent(request, limit)
-        return await self.in_thread(_inflate, raw, limit) if encoding == "gzip" else raw
+        if encoding != "gzip":
+            return raw
+        if len(raw) <= _SMALL_GZIP_BYTES:
+            return _inflate(raw, limit)
+        return await self.in_thread(_inflate, raw, limit)
 
     async def _as_sent(self, request: web.BaseRequest, limit: int) -> bytes:
         length = request.content_length
