@@ -31,19 +31,23 @@ class Network(Protocol):
         """Block the traffic from node `source` to node `target`, but not the reverse."""
 
     async def delay(self, node: int, delay_ms: int) -> None:
-        """Delay everything that a node sends to other nodes."""
+        """Delay everything that a node sends, and what it receives from NATS servers."""
 
     async def heal(self) -> None:
         """Undo all cuts and delays."""
 
 
 class Proxies:
-    """A `Network` with one TCP proxy for each ordered pair of nodes. All nodes are on 127.0.0.1."""
+    """A `Network` with one TCP proxy for each ordered pair of nodes. All nodes are on 127.0.0.1.
+
+    NATS `servers` are numbered after the nodes.
+    """
 
     name = "proxies"
 
-    def __init__(self, peers: Sequence[str]) -> None:
-        self._peers = list(peers)
+    def __init__(self, peers: Sequence[str], servers: Sequence[str] = ()) -> None:
+        self._nodes = len(peers)
+        self._peers = [*peers, *servers]
         self._directions: dict[tuple[int, int], Direction] = {}
         self._proxies: dict[tuple[int, int], Proxy] = {}
 
@@ -75,8 +79,9 @@ class Proxies:
         self._directions[source, target].cut()
 
     async def delay(self, node: int, delay_ms: int) -> None:
-        for (source, _), direction in self._directions.items():
-            if source == node:
+        for (source, target), direction in self._directions.items():
+            # A follower lags, and could serve stale reads, only if its traffic from NATS is delayed too.
+            if source == node or (target == node and source >= self._nodes):
                 direction.delay_s = delay_ms / 1000
 
     async def heal(self) -> None:

@@ -146,8 +146,8 @@ async def _place(plan_: Plan, nats: NatsServers | None) -> tuple[Network, list[P
     else:
         free = free_ports(2 * plan_.nodes)
         ports = list(zip(free[::2], free[1::2], strict=True))
-        peers = [peer for _, peer in ports] + [server.port for server in (nats.servers if nats else ())]
-        network = Proxies([f"127.0.0.1:{peer}" for peer in peers])
+        servers = [f"127.0.0.1:{server.port}" for server in nats.servers] if nats else []
+        network = Proxies([f"127.0.0.1:{peer}" for _, peer in ports], servers)
     places = [
         Place(
             node_id,
