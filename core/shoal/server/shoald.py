@@ -78,6 +78,10 @@ _log = logging.getLogger(__name__)
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
+class _Stopped(Exception):
+    """A stop signal arrived before the node was open."""
+
+
 class _Mode(NamedTuple):
     """What a mode with several nodes adds to the server. `join` is called once the HTTP API is listening."""
 
@@ -91,9 +95,14 @@ class Shoald:
     """A running node with its HTTP server. Use it in `async with`. Simulations pass their own dependencies."""
 
     def __init__(
-        self, config: Config, dependencies: Dependencies | None = None, log: RecentLog | None = None
+        self,
+        config: Config,
+        dependencies: Dependencies | None = None,
+        log: RecentLog | None = None,
+        stop: asyncio.Event | None = None,
     ) -> None:
         self._config = config
+        self._stop = stop or asyncio.Event()
         self._dependencies = dependencies
         self._diagnostics = Diagnostics(log or RecentLog())
         self._stack = AsyncExitStack()
@@ -193,7 +202,8 @@ class Shoald:
             from shoal.jetstream.service import JetStreamNode
             from shoal.jetstream.sessions import TunnelSessions
 
-            nats = await enter(await JetStreamNode.open(config, dependencies=dependencies, clock=clock))
+            opening = JetStreamNode.open(config, dependencies=dependencies, clock=clock)
+            nats = await enter(await self._unless_stopped(opening))
             self._cluster, self._node = nats, nats.node
             return _Mode(
                 TunnelSessions(nats.peers),
@@ -204,6 +214,19 @@ class Shoald:
         self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
         await asyncio.to_thread(stand_alone, config.data_dir)
         return None
+
+    async def _unless_stopped(self, opening: Awaitable[JetStreamNode]) -> JetStreamNode:
+        """Await `opening`, which may wait for NATS or a download. On a stop signal, cancel it and raise `_Stopped`."""
+        task, stopping = asyncio.ensure_future(opening), asyncio.ensure_future(self._stop.wait())
+        try:
+            await asyncio.wait({task, stopping}, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            stopping.cancel()
+            task.cancel()
+            await asyncio.wait({task})
+        if task.cancelled():
+            raise _Stopped
+        return task.result()
 
     async def _restore_time(self) -> None:
         """Restore the node's estimate of the current time from before the restart, and save later estimates."""
@@ -390,7 +413,8 @@ async def serve(
 
             token_file, seeds = config.join_token_file, config.seeds
             await enrol_at_first_start(config.tls_dir, token_file, seeds, config.node_id, stop=daemon.stop)
-        await daemon.run(lambda: Shoald(config, dependencies, log))
+        with suppress(_Stopped):
+            await daemon.run(lambda: Shoald(config, dependencies, log, daemon.stop))
 
 
 def run(

@@ -19,6 +19,7 @@ import shoal
 from shoal import ANY_VERSION, NewEvent
 from shoal.cluster import token_sync
 from shoal.jetstream import peers, service
+from shoal.server import shoald
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal_host.admin.cluster_client import Asked
 from shoal_host.admin.diagnosis import diagnose
@@ -198,6 +199,17 @@ async def test_foreign_messages_on_the_subjects_of_nodes_are_ignored_with_one_wa
         await connection.client.publish(f"{connection.names.forward}.all", random.randbytes(size))
     await until(lambda: caplog.text.count("no node has sent") == len(three.up), poll_s=0.01)
     assert (await follower.call("GET", "/v1/cluster/progress")).status == 200
+
+
+async def test_a_stop_signal_ends_a_start_that_waits_for_nats(tmp_path):
+    stop = asyncio.Event()
+    async with await asyncio.start_server(
+        lambda _, writer: (stop.set(), writer.close()), "127.0.0.1", 0
+    ) as mute:
+        url = f"nats://127.0.0.1:{mute.sockets[0].getsockname()[1]}"
+        config = configured(tmp_path, {"mode": "jetstream", "nats.servers": [url]})
+        with pytest.raises(shoald._Stopped):
+            await shoald.Shoald(config, stop=stop).__aenter__()
 
 
 async def test_leadership_is_transferred_to_the_named_node(three, follower):
