@@ -11,10 +11,10 @@ from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.rows import Row, Spread, at_most
 from shoal_host.bench.scenarios.cluster import shoal_nodes
 from shoal_host.bench.scenarios.cluster.outage_clients import AckLog, clients, until
-from shoal_host.local.cluster_layout import cluster_options
+from shoal_host.local.cluster_layout import Options, cluster_options
 
 if TYPE_CHECKING:
-    from shoal_host.local.cluster import LocalCluster, Options
+    from shoal_host.local.cluster import LocalCluster
 
 CLIENTS: Final = 6
 _PAUSE_S: Final = 1.5

@@ -15,11 +15,11 @@ from shoal_host.bench.harness.load import Append, Load, drive
 from shoal_host.bench.harness.processes import JobFailed, on_best_loop
 from shoal_host.bench.harness.workload import new_events
 from shoal_host.local.children import discard
-from shoal_host.local.cluster_layout import Place, cluster_options, places_on_free_ports
+from shoal_host.local.cluster_layout import Options, Place, cluster_options, places_on_free_ports
 
 if TYPE_CHECKING:
     from shoal.client import RemoteStore
-    from shoal_host.local.cluster import LocalCluster, Options
+    from shoal_host.local.cluster import LocalCluster
 
 
 async def places(directory: Path) -> list[Place]:
