@@ -204,6 +204,9 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, places: Places) -> 
         opened.engine.close()
         opened.journal.close()
         reason = "its databases differed from the leader's"
+    # Keep one damaged cache at most. The parents of other directories may hold another node's files.
+    for earlier in sorted(places.data_dir.glob("quarantine-[0-9]*")):
+        _remove_tree(files, earlier)
     # The journal goes last. If this is interrupted, the next start rebuilds the rest from it or sets it aside too.
     for directory in (*places.other_directories, places.root, places.data_dir / "journal"):
         _quarantine(files, directory)
@@ -408,6 +411,16 @@ def _quarantine(files: Files, directory: Path) -> None:
         files.replace(directory, root / f"quarantine-{number}")
     files.mkdir(directory)
     files.sync_dir(root)
+
+
+def _remove_tree(files: Files, path: Path) -> None:
+    """Remove a file, or a directory with its contents. Symbolic links are not followed."""
+    if path.is_symlink() or not path.is_dir():
+        files.unlink(path)
+        return
+    for name in files.names(path):
+        _remove_tree(files, path / name)
+    files.rmdir(path)
 
 
 def mark_damaged(directory: Path) -> None:

@@ -176,6 +176,17 @@ async def test_a_damaged_cache_is_set_aside_and_filled_again(tmp_path, damage):
     assert (tmp_path / "other").read_text() == "kept"
 
 
+async def test_only_the_latest_damaged_cache_is_kept(tmp_path):
+    log = []
+    for number in range(4):
+        async with caching(tmp_path, log) as node:
+            await fill(node, 1)
+        (tmp_path / "db/note").write_text(str(number))
+        DAMAGE["generation"](tmp_path)
+    assert [path.read_text() for path in tmp_path.glob("quarantine-*/note")] == ["2"]
+    assert len(list(tmp_path.glob("quarantine-*"))) == 2  # the databases and the journal
+
+
 async def test_a_data_directory_of_raft_is_never_taken_for_a_cache(tmp_path):
     async with opened(small(tmp_path)) as node:
         before = await fill(node)
