@@ -123,6 +123,8 @@ class JetStreamDriver:
         self._seen: object = None
         self._fetching = 0
         self._next_full_transfer_ms = 0
+        self._checked_reconnects = self._client.stats["reconnects"]
+        self._server_full: tuple[int, str] | None = None
 
     @classmethod
     async def open(cls, connection: Connection, state: StreamState, resources: Resources) -> JetStreamDriver:
@@ -218,6 +220,11 @@ class JetStreamDriver:
     def obstacle(self) -> Unavailable | None:
         """Return what keeps this node from using the stream, if anything is known to."""
         problem = self._connection.problem or self._watch.problem or self._log.refusal
+        if problem is not None and self._server_full is not None:
+            # A full server stops leading the stream, so later errors no longer name the cause.
+            sequence, reason = self._server_full
+            if sequence == self._log.replay.sequence:
+                problem = f"{problem}. Before that, {reason}" if problem not in reason else reason
         return None if problem is None else NoQuorum(problem)
 
     def send_bulk(self, node_id: str, value: Any) -> bool:
@@ -284,6 +291,8 @@ class JetStreamDriver:
         else:
             reason = escape_lines(f"NATS refused an entry: {error.description} ({error.err_code})")
             why = error.refusal(replicated=self._watch.replicas != 1)
+            if error.err_code == _SERVER_FULL:
+                self._server_full = (self._log.replay.sequence, f"{reason}: give JetStream more storage")
             if why != "sequence":
                 self._warn(error.err_code, reason)
             self._log.refused(record_id, why, reason, now_ms)
@@ -457,9 +466,21 @@ class JetStreamDriver:
         record, names = action.record, self._names
         subject, reply = f"{names.log}.{_SUBJECTS[record.kind]}", f"{self._inbox}.ack.{record.id}"
         try:
+            await self._check_after_reconnect()
             await self._client.publish(subject, encode(record), reply, headers(names.stream, action.expected))
-        except errors.Error as error:
+        except (errors.Error, Unavailable, ConfigError) as error:
             self._step(self._log.refused, record.id, "undelivered", f"an entry could not be sent: {error}")
+
+    async def _check_after_reconnect(self) -> None:
+        """Make sure that the stream was not replaced while the node was disconnected. Raises LogLost, Unavailable.
+
+        NATS compares only the sequence, so a new stream of the same length would accept the node's next message. A
+        connected node sees the new stream's messages, and stops by itself.
+        """
+        while (reconnects := self._client.stats["reconnects"]) != self._checked_reconnects:
+            if not await self._watch.check(self._log.replay) and self._watch.problem is not None:
+                raise NoQuorum(self._watch.problem)
+            self._checked_reconnects = reconnects
 
     async def _send(self, subject: str, body: bytes, reply: str = "") -> None:
         with suppress(errors.Error):  # NATS may lose any of these messages, so each is repeated if necessary

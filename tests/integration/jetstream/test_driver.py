@@ -23,7 +23,7 @@ from shoal.jetstream.connection import Connection, connect
 from shoal.jetstream.driver import JetStreamDriver
 from shoal.jetstream.records import LogLost, Record, RecordKind, encode, headers
 from shoal.jetstream.requirements import log_settings
-from shoal.jetstream.streams import ensure_streams
+from shoal.jetstream.streams import ensure_streams, stream_state
 from shoal.node.node import Node
 from shoal.raft.log import Configuration, Kind
 from shoal.raft.messages import Entry
@@ -319,6 +319,34 @@ async def test_a_recreated_stream_stops_a_node_and_leaves_its_events(
     with pytest.raises(LogLost, match="does not exist"):
         await open_node()
     assert await asyncio.to_thread(databases) == before
+
+
+async def test_a_leader_that_was_disconnected_appends_nothing_to_a_recreated_stream(
+    lab: Lab, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal.jetstream.driver.CHECK_S", 600)
+    old = await lab.replica("a")
+    client, names = old.connection.client, old.connection.names
+    _, admin = await lab.connect("admin")
+    await old.driver._subscriptions.pop(0).unsubscribe()  # it misses what is stored, as if disconnected
+    await client.flush()
+    await recreate(admin)
+    await admin.client.request(f"{names.log}.claim", encode(Record(RecordKind.CLAIM, 1, 7, data=b"b")), 30)
+    client._socket.close()
+    await until(lambda: client.stats["reconnects"] and client.is_connected)
+    proposed = old.propose(b"x")
+    await until(lambda: old.errors or proposed.done())
+    assert [type(error) for error in old.errors] == [LogLost]
+    assert (await stream_state(admin)).last_seq == 1
+
+
+@pytest.mark.soak
+async def test_a_full_cluster_is_named_although_the_stream_then_loses_its_leader(lab: Lab) -> None:
+    only = await lab.replica("a", lab.servers(3, jetstream="sync_interval: always, max_file_store: 1MB").urls)
+    for _ in range(8):
+        only.propose(bytes(300_000))
+    await until(lambda: "no leader" in str(only.driver._log.refusal))
+    assert "give JetStream more storage" in str(only.driver.obstacle())
 
 
 async def three_servers(lab: Lab) -> tuple[NatsServers, Replica, Replica]:
