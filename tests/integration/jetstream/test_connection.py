@@ -235,6 +235,16 @@ async def test_a_node_that_the_server_turns_away_returns_with_renewed_credential
             assert (await ensure_streams(connection)).replicas == 1
 
 
+async def test_a_node_reconnects_after_any_error_from_the_server(caplog: pytest.LogCaptureFixture) -> None:
+    async with connected(shared_nats().urls) as connection:
+        returned = asyncio.Event()
+        connection.on_reconnected.append(returned.set)
+        await connection.client._ps.parse(b"-ERR 'User Authentication Expired'\r\n")
+        await until(lambda: returned.is_set() or connection.client.is_closed, poll_s=0.01)
+        assert connection.problem is None
+        assert "authentication expired" in caplog.text
+
+
 async def test_addresses_that_nats_no_longer_announces_are_forgotten() -> None:
     async with connected(shared_nats().urls) as connection:
         for announced in ("127.0.0.1:1", "127.0.0.1:2"):
