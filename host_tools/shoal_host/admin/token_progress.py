@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.security.token_record import TokenRecord, load_record
+from shoal.storage.recovery import CACHE
 from shoal_host.local.data_dir import in_use
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
@@ -26,10 +27,16 @@ def shares_tokens(
     """
     until_s = now_s() + _STARTUP_S
     while (record := load_record(data_dir)) is None:
-        if now_s() >= until_s or not (other_nodes(data_dir) and in_use(data_dir)):
+        if now_s() >= until_s or not (
+            (_on_jetstream(data_dir) or other_nodes(data_dir)) and in_use(data_dir)
+        ):
             return False
         sleep(_POLL_S)
     return record.shared
+
+
+def _on_jetstream(data_dir: Path) -> bool:
+    return (data_dir / CACHE).exists()
 
 
 def other_nodes(data_dir: Path) -> str:
@@ -58,6 +65,10 @@ def follow(
         note(
             f"this node is not running: {other_nodes(data_dir) or 'the others'} get the change when this node starts"
         )
+        if _on_jetstream(data_dir):
+            note(
+                "the change is lost if this cache is deleted first: run the command on a node that is running"
+            )
         return False
     until_s, reported = now_s() + patience_s, ""
     while waiting := _waits_for(load_record(data_dir) or TokenRecord(), token_id, made=made):
@@ -67,7 +78,13 @@ def follow(
         if now_s() >= until_s:
             return False
         sleep(_POLL_S)
-    note(f"every node of the cluster {what}")
+    if not _on_jetstream(data_dir):
+        note(f"every node of the cluster {what}")
+        return True
+    # Without a list of members, a node that is cut off looks the same as one that was thrown away.
+    note(f"every node that is connected to NATS {what}")
+    if not made:
+        note("a node that is cut off from NATS accepts it for local reads until it reconnects or is stopped")
     return True
 
 
