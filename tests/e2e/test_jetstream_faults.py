@@ -51,7 +51,7 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[LocalCluster, NatsServe
 async def test_a_paused_leader_serves_no_stale_read_when_it_resumes(
     running: tuple[LocalCluster, NatsServers],
 ) -> None:
-    cluster, _ = running
+    cluster, servers = running
     leader = int((await cluster.until_led())[1:]) - 1
     old, new = cluster.places[leader].url, cluster.places[1 - leader].url
     pid = cluster.nodes[leader].child.process.pid
@@ -59,6 +59,8 @@ async def test_a_paused_leader_serves_no_stale_read_when_it_resumes(
     async with shoal.connect(old, timeout_ms=30_000) as store, shoal.connect(new) as other:
         await store.streams.read("s")
         os.kill(pid, signal.SIGSTOP)
+        servers.kill()  # Otherwise the node finds the new claim in its socket before it handles the reads.
+        servers.start()
         while True:  # a read succeeds only after the other node has taken over
             with suppress(Unavailable):
                 await other.streams.read("s", consistency="linearizable")
