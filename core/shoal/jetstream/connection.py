@@ -134,6 +134,9 @@ class Connection:
                     raise ConfigError("nats.credentials_file", self._denial) from None
                 if self.names.inbox.lower() in (unheard := self._denied_subscription or ""):
                     raise ConfigError("nats.credentials_file", unheard) from None
+                if isinstance(error, errors.NoRespondersError) and self._lacks_jetstream():
+                    problem = f"{self.client.server} runs without JetStream. Start it with --jetstream"
+                    raise ConfigError("nats.servers", problem) from None
                 advice = "Check that JetStream is enabled, that most of its servers run, and nats.domain"
                 failure = Unavailable(self.problem or f"JetStream does not respond to {subject}. {advice}")
             else:
@@ -146,6 +149,11 @@ class Connection:
             if time.monotonic() >= began_s + patience_s:
                 raise failure
             await asyncio.sleep(_RETRY_S)
+
+    def _lacks_jetstream(self) -> bool:
+        """Return whether the server neither runs JetStream nor can pass requests to a server that does."""
+        greeting = self.client.greeting
+        return not (greeting.get("jetstream") or greeting.get("cluster") or self.settings.domain)
 
     def _disconnected(self) -> str:
         servers = ", ".join(self.settings.addresses)

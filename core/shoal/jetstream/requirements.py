@@ -79,7 +79,7 @@ def check_stream(required: Document, replicas: int, actual: Document) -> None:
         raise ConfigError(
             "nats.servers",
             f"the stream {required['name']} is not safe to use: {'; '.join(wrong)}. "
-            "Correct it with `nats stream edit`, or choose another --cluster-id",
+            "Correct it with `nats stream edit`. If NATS cannot change the setting, choose another --cluster-id",
         )
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, Self
 from shoal.base.clock import Clock
 from shoal.cluster.token_sync import TokenSync
 from shoal.config import Config
-from shoal.errors import InvalidRequest, NoLeader, Unavailable
+from shoal.errors import InvalidRequest, NoLeader, ShoalError, Unavailable
 from shoal.jetstream.connection import Connection, connect
 from shoal.jetstream.copies import Copies, prepare
 from shoal.jetstream.driver import JetStreamDriver
@@ -25,6 +25,7 @@ from shoal.jetstream.identity import open_stream
 from shoal.jetstream.peers import REMEMBERED_MS, Peers, Status
 from shoal.jetstream.tunnel import Signal
 from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.shared_tokens import SHARED_SINCE
 from shoal.node.node import Dependencies, Node
 from shoal.peers.addresses import reachable_urls
 
@@ -185,6 +186,15 @@ class JetStreamNode:
 
     async def _share_tokens(self) -> None:
         await _until(lambda: self._driver.leader is not None and bool(self.node.stores), None)
+        # An old backup may have a level at which each node has its own tokens. A new node would then have none.
+        while self._driver.configuration.feature_level < SHARED_SINCE:
+            if self.node.leads:
+                try:
+                    await self.node.feature_level.confirm(LATEST_LEVEL)
+                except ShoalError as error:
+                    _log.warning("the feature level must be raised before nodes can share tokens: %s", error)
+                    await asyncio.sleep(TICK_S)
+            await asyncio.sleep(POLL_S)
         await self._tokens.run(catch_up=True)
 
     def _without_tokens(self, index: int) -> tuple[str, ...]:
