@@ -1,0 +1,137 @@
+"""The route for independent appends that share one request, which saves most of the work that HTTP costs for each."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET, Meta, UnsetType
+
+from shoal.errors import BodyTooLarge, ShoalError
+from shoal.http.formats import responses
+from shoal.http.protocol import bodies, negotiation, preconditions, problems
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import ExpectedVersion, NoQuery, ReuseIds, SkipKnown, Text
+from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.routes.store.append import SentEvent, propose_all
+from shoal.model.machine.commands import Write
+from shoal.model.machine.payload import check_json, check_writable_stream_id
+from shoal.store.local import LocalStore
+from shoal.types import ANY_VERSION, JSON, AppendedMany
+
+_ENVELOPE_DEPTH: Final = 5
+"""The number of JSON levels around a payload in the body."""
+
+_log = logging.getLogger(__name__)
+
+
+class SentAppend(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """An append to one stream. It succeeds only if the stream is at `expected_version`."""
+
+    stream_id: Text
+    events: list[SentEvent]
+    expected_version: ExpectedVersion = ANY_VERSION
+    reuse_ids: ReuseIds | None = None
+    skip_known: SkipKnown = False
+
+
+class SentAppends(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Appends that succeed or fail independently. Those to the same stream are decided in the given order."""
+
+    appends: Annotated[list[SentAppend], Meta(min_length=1)]
+
+
+class AppendOutcome(msgspec.Struct, frozen=True):
+    """The outcome of one append: either `appended`, or the problem document that it would have received alone."""
+
+    appended: responses.Appended | UnsetType = UNSET
+    problem: dict[str, Any] | UnsetType = UNSET
+
+
+class AppendOutcomes(msgspec.Struct, frozen=True):
+    """One outcome for each append, in the order of the request."""
+
+    outcomes: list[AppendOutcome]
+
+
+async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Run independent appends. The status is 200 even if some of them fail."""
+    appends, store = await _read(call), call.store
+    started = [_start(call, store, sent) for sent in appends]
+    try:
+        outcomes = [await _finish(call, sent, result) for sent, result in zip(appends, started, strict=True)]
+    except BaseException:
+        for result in started:
+            result.cancel()
+        raise
+    return call.respond(AppendOutcomes(outcomes), headers=call.context.reply_headers(store))
+
+
+async def _read(call: Call) -> list[SentAppend]:
+    """Read and decode the body. Its size limit is low, so that it can be decoded on the event loop."""
+    limits = call.context.limits
+    raw = await call.context.bodies.read(call.request, min(bodies.LARGE_BYTES, limits.body_bytes))
+    negotiation.body_type(call.request.headers.get("Content-Type"), (JSON,))
+    check_json(raw, bodies.deeper(limits, _ENVELOPE_DEPTH))
+    appends = bodies.decode_checked(raw, SentAppends).appends
+    if len(appends) > limits.writes_per_append:
+        raise BodyTooLarge(
+            f"the request has {len(appends)} appends, but the limit is {limits.writes_per_append}",
+            pointer="/appends",
+        )
+    return appends
+
+
+def _start(call: Call, store: LocalStore, sent: SentAppend) -> asyncio.Future[AppendedMany]:
+    """Check and submit one append. If it is refused, the future holds the error."""
+    context = call.context
+    try:
+        check_writable_stream_id(sent.stream_id, context.limits)
+        call.access.check(sent.stream_id)
+        expected = preconditions.known_version(sent.expected_version, "/expected_version")
+        write = Write(
+            sent.stream_id, expected, propose_all(sent.events, context.limits, context.ids, "/events")
+        )
+        return asyncio.ensure_future(
+            store.streams.append_proposed([write], reuse_ids=(sent.reuse_ids,), skip_known=sent.skip_known)
+        )
+    except ShoalError as error:
+        refused: asyncio.Future[AppendedMany] = asyncio.Future()
+        refused.set_exception(error)
+        return refused
+
+
+async def _finish(call: Call, sent: SentAppend, result: asyncio.Future[AppendedMany]) -> AppendOutcome:
+    """Wait for an append. A failure is counted and logged like an error response, so that monitoring sees it."""
+    try:
+        done = (await result).results[0]
+    except ShoalError as error:
+        status = problems.status_of(error)
+        call.context.requests[status] += 1
+        if status == 500:
+            _log.error("an append to %r failed", sent.stream_id, exc_info=error)
+        return AppendOutcome(problem=msgspec.json.decode(problems.encode(error)))
+    skipped = done.skipped if sent.skip_known else UNSET
+    return AppendOutcome(
+        responses.Appended(
+            sent.stream_id, done.first_version, int(done), done.position, done.duplicate, skipped
+        )
+    )
+
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route(
+        "POST",
+        "/appends",
+        append_each,
+        NoQuery,
+        "append",
+        "Send independent appends in one request",
+        {200: Response("Each append has its own outcome, which may be a failure", AppendOutcomes, (JSON,))},
+        Body(SentAppends, (JSON,)),
+        (BodyTooLarge,),
+    ),
+)
