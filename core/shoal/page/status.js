@@ -50,10 +50,11 @@ async function clusterWarnings(element) {
   } finally {
     clearTimeout(late);
   }
-  const { members, quorum, disk_full, conflict, status: trouble } = status.cluster;
+  const { members, mode, quorum, disk_full, conflict, status: trouble } = status.cluster;
   const sentences = [
     ...members.filter((member) => !member.alive).map((member) => `${member.id} is unreachable.`),
-    quorum.margin < 0 && "Too few nodes respond, so no events can be stored.",
+    quorum.margin < 0 &&
+      `${mode === "jetstream" ? "NATS is unavailable" : "Too few nodes respond"}, so no events can be stored.`,
     disk_full && "The disk is full, so appends are refused.",
     conflict || trouble,
   ].filter(Boolean);

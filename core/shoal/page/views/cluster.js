@@ -62,14 +62,19 @@ function describe(cluster, leadersView, clustered) {
       !empty ? "has other data" : mayEverywhere("admin") ? button("Add", () => askToAdd(id)) : "can be added",
   };
   return [
-    clustered
-      ? tolerance(cluster.quorum)
-      : notice(
-          "This node runs alone. Three nodes continue when one fails: the page Cluster of the manual shows how to add two.",
-        ),
+    summary(cluster, clustered),
     cards(cluster.members.map((member) => memberCard(cluster, member, lagOf(member)))),
     cluster.met.length > 0 && card("Other nodes on the network", table(strangers, cluster.met)),
   ];
+}
+
+function summary(cluster, clustered) {
+  if (cluster.mode === "jetstream")
+    return notice("This cluster runs on JetStream, so one node is enough. To add or remove a node, start or stop it.");
+  if (clustered) return tolerance(cluster.quorum);
+  return notice(
+    "This node runs alone. Three nodes continue when one fails: the page Cluster of the manual shows how to add two.",
+  );
 }
 
 function tolerance({ size, alive, margin }) {
@@ -106,14 +111,15 @@ function memberActions(cluster, { id, alive, role }) {
   const margin = voters.filter((other) => other.alive).length - Math.floor(voters.length / 2) - 1;
   const afterwards = margin < 0 ? "too few nodes would remain to store events" : `${count(margin, "node")} may fail`;
   return [
-    confirmed(
-      "Remove",
-      [
-        text(id),
-        ` leaves the cluster, and can only be added again with an empty data directory. Afterwards, ${afterwards}.`,
-      ],
-      act("leave"),
-    ),
+    cluster.mode !== "jetstream" &&
+      confirmed(
+        "Remove",
+        [
+          text(id),
+          ` leaves the cluster, and can only be added again with an empty data directory. Afterwards, ${afterwards}.`,
+        ],
+        act("leave"),
+      ),
     alive &&
       role === "learner" &&
       confirmed("Make voter", [text(id), " votes from now on, and counts for the quorum."], act("promote")),
