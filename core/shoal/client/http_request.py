@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 from collections.abc import AsyncIterator, Mapping
@@ -27,8 +28,11 @@ if TYPE_CHECKING:
     from aiohappyeyeballs import AddrInfoType
     from yarl import URL
 
+    from shoal.client.small_post import SmallPosts
+
 EVENT_STREAM = "text/event-stream"
 HISTORY = "Shoal-History"
+_SMALL_BYTES = 2**18
 _LARGE_BYTES = 2**20
 _OTHER_HOST = frozenset({62, 64})
 """OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
@@ -75,6 +79,7 @@ class HttpExchange:
         self._tls = True if tls is None else tls
         self._session: aiohttp.ClientSession | None = None
         self._sockets: WeakSet[socket.socket] = WeakSet()
+        self._small_posts = lru_cache(maxsize=64)(self._make_small_posts)
         self._closed = False
         self.is_inherited = False
         """Whether the connections were opened before a fork, and therefore belong to the parent process."""
@@ -112,28 +117,14 @@ class HttpExchange:
         import aiohttp
 
         sending = sending or Sending()
-        headers = {**self._headers, **_history_header(outgoing.history), **outgoing.headers}
-        if outgoing.body is not None:
-            headers = headers | {"Content-Type": outgoing.content_type}
-        timeout = aiohttp.ClientTimeout(
-            total=timeout_ms / 1000,
-            sock_connect=min(connect_ms, timeout_ms) / 1000,
-            ceil_threshold=inf,  # otherwise aiohttp rounds long timeouts up to whole seconds
-        )
         try:
-            async with self._open().request(
-                outgoing.method,
-                _url(url, outgoing.path),
-                params=outgoing.params,
-                data=_payload(outgoing.body),
-                headers=headers,
-                timeout=timeout,
-                allow_redirects=False,
-                ssl=self._tls,
-                middlewares=None if outgoing.method == "POST" else (_send_once,),
-                trace_request_ctx=sending,
-            ) as response:
-                body = await response.read()
+            session = self._open()
+            if _is_small_post(outgoing) and (posts := self._small_posts(session.connector, url, connect_ms)):
+                history = f"{HISTORY}: {outgoing.history}\r\n" if outgoing.history else ""
+                async with asyncio.timeout(timeout_ms / 1000):
+                    reply = Reply(*await posts.send(outgoing, history, sending))
+            else:
+                reply = await self._request(url, outgoing, timeout_ms, connect_ms, sending)
         except aiohttp.ConnectionTimeoutError as error:
             raise _unreachable(url, error, sending) from error
         except TimeoutError as error:
@@ -142,9 +133,46 @@ class HttpExchange:
             ) from error
         except (aiohttp.ClientError, OSError) as error:
             raise _unreachable(url, error, sending) from error
-        if response.status >= 300:
-            raise _with_retry_after(error_of(response.status, body), response.headers)
-        return Reply(response.status, response.headers, body)
+        if reply.status >= 300:
+            raise _with_retry_after(error_of(reply.status, reply.body), reply.headers)
+        return reply
+
+    def _make_small_posts(
+        self, connector: aiohttp.BaseConnector, url: str, connect_ms: int
+    ) -> SmallPosts | None:
+        """Return None if the URL or the token is unusual, so that aiohttp's client checks it."""
+        from shoal.client.small_post import SmallPosts
+
+        if url.startswith(("http://", "https://")) and "".join([url, *self._headers.values()]).isprintable():
+            return SmallPosts(connector, url, self._headers, self._tls, connect_ms)
+        return None
+
+    async def _request(
+        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending
+    ) -> Reply:
+        import aiohttp
+
+        headers = {**self._headers, **_history_header(outgoing.history), **outgoing.headers}
+        if outgoing.body is not None:
+            headers = headers | {"Content-Type": outgoing.content_type}
+        timeout = aiohttp.ClientTimeout(
+            total=timeout_ms / 1000,
+            sock_connect=min(connect_ms, timeout_ms) / 1000,
+            ceil_threshold=inf,  # otherwise aiohttp rounds long timeouts up to whole seconds
+        )
+        async with self._open().request(
+            outgoing.method,
+            _url(url, outgoing.path),
+            params=outgoing.params,
+            data=_payload(outgoing.body),
+            headers=headers,
+            timeout=timeout,
+            allow_redirects=False,
+            ssl=self._tls,
+            middlewares=None if outgoing.method == "POST" else (_send_once,),
+            trace_request_ctx=sending,
+        ) as response:
+            return Reply(response.status, response.headers, await response.read())
 
     @asynccontextmanager
     async def listen(
@@ -205,6 +233,18 @@ class HttpExchange:
                 trace_configs=[_connection_trace()],
             )
         return self._session
+
+
+def _is_small_post(outgoing: Outgoing) -> bool:
+    """Whether the request is a POST with a small body, in which nothing needs to be escaped."""
+    return (
+        outgoing.method == "POST"
+        and outgoing.body is not None
+        and len(outgoing.body) <= _SMALL_BYTES
+        and not outgoing.params
+        and not outgoing.headers
+        and f"{outgoing.path}{outgoing.content_type}{outgoing.history}".isprintable()
+    )
 
 
 def _connection_trace() -> aiohttp.TraceConfig:

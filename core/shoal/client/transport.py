@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -20,6 +21,7 @@ from shoal.types import JSON, Consistency
 
 CALLS_AT_ONCE = 100
 """The maximum number of concurrent calls of one client, not counting live reads and long polls."""
+_READS = (Effect.NONE, Effect.LEASED)
 _NODE_FAILURES = (Unreachable, Timeout, ShuttingDown)
 
 
@@ -63,6 +65,13 @@ class Request(NamedTuple):
     history: str | None = None
 
 
+class Attempt(NamedTuple):
+    """A request that was sent to `node` with `send_once`, and the future for its result."""
+
+    node: Endpoint
+    reply: asyncio.Future[Reply]
+
+
 class HttpTransport:
     """Sends calls to the nodes at `urls`, with retries."""
 
@@ -102,56 +111,69 @@ class HttpTransport:
 
     async def call(self, request: Request) -> Reply:
         """Send a request, retrying as its `Effect`, the timeout and the retry policy allow. Raises ShoalError."""
+        return await self.resume(request, self.options.clock.monotonic_ms(), None)
+
+    async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Reply:
+        """Like `call`, for a call that began at `began_ms`. `first` is its attempt that has failed or is overdue."""
+        attempts = _Attempts(
+            self.nodes,
+            self.options,
+            partial(self._send, self._outgoing(request)),
+            self.members.refresh_soon,
+            lambda: self._exchange.closed,
+            request,
+            began_ms,
+        )
+        if request.wait_ms:
+            return await attempts.run()  # `CALLS_AT_ONCE` does not limit long polls: a consumer has only one
+        if not self._slots.locked():
+            await self._slots.acquire()  # this does not wait, so it needs no timer
+        elif reply := await self._wait_for_slot(request.effect, began_ms, first):
+            return reply
+        try:
+            return await (attempts.run() if first is None else attempts.resume(first))
+        finally:
+            self._slots.release()
+
+    async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Reply:
+        """Make one attempt, which does not count towards `CALLS_AT_ONCE`. Raises ShoalError."""
+        return await self._send(self._outgoing(request), node, timeout_ms, Sending())
+
+    def _outgoing(self, request: Request) -> Outgoing:
+        """Prepare a request, and refresh the member list if that is due."""
         self.members.refresh_if_due()
-        path = request.path if request.of_node else f"{self._path}{request.path}"
-        reads = request.effect in {Effect.NONE, Effect.LEASED} and not request.of_node
-        outgoing = Outgoing(
+        reads = request.effect in _READS and not request.of_node
+        return Outgoing(
             request.method,
-            path,
+            request.path if request.of_node else f"{self._path}{request.path}",
             self._params(request),
             request.body,
             request.content_type,
             self._history_of(request.history) if reads or request.needs_history else "",
         )
 
-        async def send(node: Endpoint, timeout_ms: int, sending: Sending) -> Reply:
-            return await self._send(node, outgoing, timeout_ms, sending)
+    async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Reply | None:
+        """Take a slot once fewer than `CALLS_AT_ONCE` calls are in progress.
 
-        needs_leader = request.effect is not Effect.NONE or request.consistency in {"leader", "linearizable"}
-        attempts = _Attempts(
-            self.nodes,
-            self.options,
-            send,
-            self.members.refresh_soon,
-            lambda: self._exchange.closed,
-            effect=request.effect,
-            wait_ms=request.wait_ms,
-            leader_first=needs_leader,
-        )
-        if request.wait_ms:
-            reply = await attempts.run()  # `CALLS_AT_ONCE` does not limit long polls: a consumer has only one
-        else:
-            async with self._slot():
-                reply = await attempts.run()
-        if not request.of_node:
-            self.history = self.history or reply.headers.get(HISTORY, "")
-        return reply
-
-    @asynccontextmanager
-    async def _slot(self) -> AsyncIterator[None]:
-        """Wait until fewer than `CALLS_AT_ONCE` calls are in progress. Raises Timeout."""
+        If the call times out before that, return the response to `first` if there is one, or raise the final error.
+        """
         timeout_ms = self.options.timeout_ms
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with asyncio.timeout((began_ms + timeout_ms - self.options.clock.monotonic_ms()) / 1000):
                 await self._slots.acquire()
-        except TimeoutError as error:
-            raise Timeout(
+        except TimeoutError as cause:
+            error: ShoalError = Timeout(
                 f"{CALLS_AT_ONCE} calls are already in flight, and none finished within {timeout_ms} ms"
-            ) from error
-        try:
-            yield
-        finally:
-            self._slots.release()
+            )
+            if first is None:
+                raise error from cause
+            if first.reply.done():
+                try:
+                    return first.reply.result()
+                except ShoalError as failure:
+                    error = failure
+            raise final_error(error, effect, unknown_before=not first.reply.done()) from cause
+        return None
 
     def _history_of(self, given: str | None) -> str:
         """Return the store's history id to send with a request: `given` if set, and otherwise `self.history`.
@@ -198,7 +220,7 @@ class HttpTransport:
         reply = await self._exchange.send(node.url, Outgoing("GET", "/v1/cluster"), limit_ms, limit_ms)
         return reply.body
 
-    async def _send(self, node: Endpoint, outgoing: Outgoing, timeout_ms: int, sending: Sending) -> Reply:
+    async def _send(self, outgoing: Outgoing, node: Endpoint, timeout_ms: int, sending: Sending) -> Reply:
         connect_ms = self.options.connect_timeout_ms
         try:
             reply = await self._exchange.send(node.url, outgoing, timeout_ms, connect_ms, sending)
@@ -208,6 +230,8 @@ class HttpTransport:
             self.nodes.responded(node)
             raise
         self._record_response(node, reply.headers)
+        if not self.history and outgoing.path.startswith(self._path):
+            self.history = reply.headers.get(HISTORY, "")
         return reply
 
     def _record_response(self, node: Endpoint, headers: Mapping[str, str]) -> None:
@@ -233,6 +257,36 @@ class _Attempt(NamedTuple):
     sending: Sending
 
 
+class _InCaller(asyncio.Future[Reply]):
+    """An attempt that runs in the caller's task, which saves a task for the many calls that need only one attempt."""
+
+    def __init__(self, caller: asyncio.Task[Any]) -> None:
+        super().__init__(loop=caller.get_loop())
+        self._caller = caller
+        self._interrupted = False
+
+    async def run(self, sent: Awaitable[Reply]) -> Reply | None:
+        """Return the response, or None if the attempt failed or was cancelled. This future then holds the outcome."""
+        try:
+            return await sent
+        except ShoalError as error:
+            self.set_exception(error)
+        except asyncio.CancelledError:
+            if not self._interrupted or self._caller.cancelling() > 1:
+                raise  # The application has cancelled the caller.
+        finally:
+            if self._interrupted:
+                self._caller.uncancel()
+            super().cancel()
+        return None
+
+    def cancel(self, msg: Any = None) -> bool:
+        """Interrupt the attempt at once, so that it sends nothing after the call's outcome has been decided."""
+        if not self.done() and not self._interrupted:
+            self._interrupted = self._caller.cancel(msg)
+        return not self.done()
+
+
 class _Attempts:
     """Runs the attempts of one call, and returns the first successful response.
 
@@ -244,35 +298,76 @@ class _Attempts:
         self,
         nodes: NodePool,
         options: Options,
-        send: Callable[[Endpoint, int, Sending], Awaitable[Reply]],
+        send: Callable[[Endpoint, int, Sending], Coroutine[Any, Any, Reply]],
         on_failure: Callable[[], None],
         closed: Callable[[], bool],
-        *,
-        effect: Effect,
-        wait_ms: int = 0,
-        leader_first: bool = False,
+        request: Request,
+        began_ms: int,
     ) -> None:
         self._nodes = nodes
         self._options = options
         self._send = send
         self._on_failure = on_failure
         self._closed = closed
-        self._effect = effect
-        self._wait_ms = wait_ms
-        self._leader_first = leader_first
-        self._deadline_ms = options.clock.monotonic_ms() + options.timeout_ms
-        self._began_ms = 0
+        self._effect = request.effect
+        self._wait_ms = request.wait_ms
+        self._leader_first = request.effect is not Effect.NONE or request.consistency in {
+            "leader",
+            "linearizable",
+        }
+        self._deadline_ms = began_ms + options.timeout_ms
+        self._began_ms = began_ms
         self._attempt_count = 0
         self._failures = 0
         self._tried: set[Endpoint] = set()
         self._open: dict[asyncio.Future[Reply], _Attempt] = {}
+        self._hedging: asyncio.Task[Reply] | None = None
         self._unknown = False
         self._returned_error: ShoalError | None = None
 
     async def run(self) -> Reply:
         """Returns the response. Raises ShoalError, with an outcome that takes all attempts into account."""
-        try:
+        caller = asyncio.current_task()
+        if caller is None or caller.cancelling():
+            # Before Python 3.11.3, a timeout in a task that was cancelled earlier raises CancelledError.
             self._start()
+            return await self._continue()
+        first = _InCaller(caller)
+        self._open[first], sent = self._next_attempt()
+        delay_s = self._hedge_after_s()
+        timer = None if delay_s is None else caller.get_loop().call_later(delay_s, self._hedge)
+        try:
+            try:
+                reply = await first.run(sent)
+            finally:
+                if timer is not None:
+                    timer.cancel()
+            return reply or await (self._hedging or self._continue())
+        finally:
+            if self._hedging is not None:
+                await _cancel([self._hedging, *self._open])
+
+    async def resume(self, first: Attempt) -> Reply:
+        """Like `run`, after a first attempt that has failed or is overdue."""
+        sending = Sending()
+        sending.connected = True  # this is not known, so assume that the node has the request
+        self._open[first.reply] = _Attempt(first.node, sending)
+        self._tried.add(first.node)
+        self._attempt_count += 1
+        if not first.reply.done() and self._hedge_after_s() is not None:
+            self._mark_unresponsive()
+            self._start()
+        return await self._continue()
+
+    def _hedge(self) -> None:
+        """Continue the call in a new task, because the caller's task still waits for the first attempt."""
+        self._mark_unresponsive()
+        self._start()
+        self._hedging = asyncio.create_task(self._continue())
+
+    async def _continue(self) -> Reply:
+        """Wait for the attempts in flight and start further ones, until the call succeeds or fails."""
+        try:
             while True:
                 ended = await self._wait_for_attempt()
                 if ended is None:
@@ -286,6 +381,10 @@ class _Attempts:
             await _cancel(self._open)
 
     def _start(self) -> None:
+        attempt, sent = self._next_attempt()
+        self._open[asyncio.create_task(sent)] = attempt
+
+    def _next_attempt(self) -> tuple[_Attempt, Coroutine[Any, Any, Reply]]:
         self._began_ms = now_ms = self._options.clock.monotonic_ms()
         busy = [each.node for each in self._open.values()]
         node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
@@ -296,17 +395,18 @@ class _Attempts:
         self._tried.add(node)
         self._attempt_count += 1
         sending = Sending()
-        request = asyncio.ensure_future(self._send(node, timeout_ms + self._wait_ms, sending))
-        self._open[request] = _Attempt(node, sending)
+        return _Attempt(node, sending), self._send(node, timeout_ms + self._wait_ms, sending)
+
+    def _hedge_after_s(self) -> float | None:
+        """Return how long to wait before another node is tried too, or None if no other node may be tried."""
+        if self._effect is Effect.ONCE or len(self._nodes) <= len(self._open) or self._exhausted():
+            return None
+        return (self._options.attempt_ms + self._wait_ms) / 1000
 
     async def _wait_for_attempt(self) -> asyncio.Future[Reply] | None:
         """Return a finished attempt, preferably a successful one, or None when it is time to try another node too."""
-        others = len(self._nodes) > len(self._open) and not self._exhausted()
-        hedge_after_ms = self._options.attempt_ms + self._wait_ms
         done, _ = await asyncio.wait(
-            self._open,
-            timeout=hedge_after_ms / 1000 if others and self._effect is not Effect.ONCE else None,
-            return_when=asyncio.FIRST_COMPLETED,
+            self._open, timeout=self._hedge_after_s(), return_when=asyncio.FIRST_COMPLETED
         )
         return min(done, key=lambda future: future.exception() is not None, default=None)
 
