@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import chain
 from typing import Any, Final
 
-import msgspec
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from shoal.base.address import is_loopback, split_address
 from shoal.config import Config, valid_store_name
@@ -77,6 +76,11 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
 
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
 """Read-only handlers that take no `ReadQuery`. Like other reads, they are cancelled if the client disconnects."""
+_KNOWN_PATHS: Final = 1024
+"""How many paths are cached with their route and decoded ids. The cache is emptied when it is full."""
+_CACHED_CHARS: Final = 200
+"""Longer paths and queries are not cached, so that the caches stay small."""
+_parse_cached: Final[Callable[[Any, str], Any]] = functools.lru_cache(maxsize=256)(params.parse)
 
 _log = logging.getLogger(__name__)
 
@@ -99,12 +103,12 @@ class Service:
         self.context.openapi = functools.cache(lambda: openapi.document(ROUTES, config.limits))
         self._router = Router(ROUTES)
         self._influx = influxdb.InfluxApi(self.context, now_ms)
-        self._defaults: dict[type[msgspec.Struct], msgspec.Struct] = {}
         self._limits = config.limits
+        self._known: dict[tuple[str, str], tuple[Route[Any], Mapping[str, str]]] = {}
 
-    async def handle_forwarded(self, request: web.BaseRequest) -> web.StreamResponse:
+    def handle_forwarded(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
         """Return the response to a request that another member has forwarded."""
-        return await self.handle(request, forwarded=True)
+        return self.handle(request, forwarded=True)
 
     async def handle(self, request: web.BaseRequest, *, forwarded: bool = False) -> web.StreamResponse:
         """Return the response to a request. Errors are problem documents, except on InfluxDB's paths."""
@@ -121,9 +125,8 @@ class Service:
             elif path in influxdb.METHODS and not forwarded:
                 response = await self._influx.handle(request, path, query)
             else:
-                route, raw_ids = self._router.find(request.method, path)
-                call = await self._admit(request, route, raw_ids, forwarded=forwarded)
-                response = await self._respond(call, route, query, forwarded=forwarded)
+                call = await self._admit(request, path, forwarded=forwarded)
+                response = await self._respond(call, call.route, query, forwarded=forwarded)
         except ShoalError as error:
             # A ConfigError is not logged here, because the authenticator has already logged it.
             if problems.status_of(error) == 500 and not isinstance(error, ConfigError):
@@ -143,26 +146,33 @@ class Service:
         self.context.requests[response.status] += 1
         return response
 
-    async def _admit(
-        self, request: web.BaseRequest, route: Route[Any], raw_ids: Mapping[str, str], *, forwarded: bool
-    ) -> Call:
-        """Authorize a request, and decode the ids in its path. Raises Unauthorized, Forbidden, InvalidRequest."""
-        access, context = EVERYTHING, self.context
+    async def _admit(self, request: web.BaseRequest, path: str, *, forwarded: bool) -> Call:
+        """Find the route of a request, authorize the request, and decode the ids in its path.
+
+        Raises NotFound, Unauthorized, Forbidden, InvalidRequest.
+        """
+        access, context, key = EVERYTHING, self.context, (request.method, path)
+        known = self._known.get(key)
+        route, ids = known or self._router.find(*key)
         if forwarded:
             access = decode_access(request.headers.get(ACCESS, ""))
-        else:
-            if await context.authenticator.allows_anyone():
-                context.browsers.check(request)
-            if route.role is not None:
-                access = await context.authenticator.authorize(
-                    route.role, request.headers.get("Authorization")
-                )
-        call = Call(self.context, request, route, self._ids(raw_ids), access)
-        if "stream_id" in raw_ids:
-            access.check(call.stream_id)
+        elif await context.authenticator.allows_anyone():
+            context.browsers.check(request)
+        elif route.role is not None:
+            access = await context.authenticator.authorize(
+                route.role, request.headers.get(hdrs.AUTHORIZATION)
+            )
+        if known is None:
+            ids = self._ids(ids)
+            if len(self._known) >= _KNOWN_PATHS:
+                self._known.clear()
+            if len(path) <= _CACHED_CHARS:
+                self._known[key] = route, ids
+        if "stream_id" in ids:
+            access.check(ids["stream_id"])
         elif route.all_streams:
             access.check_unlimited("this")
-        return call
+        return Call(context, request, route, ids, access)
 
     async def _respond(
         self, call: Call, route: Route[Any], raw_query: str, *, forwarded: bool
@@ -171,33 +181,28 @@ class Service:
         preconditions.check_known(request, route.headers)
         if route.by_leader and context.leader_proxy is not None and not (forwarded or context.node.leads):
             return await context.leader_proxy.forward(call)
-        query = params.parse(route.query, raw_query) if raw_query else self._default(route.query)
-        if isinstance(request.protocol, Connection) and _only_reads(route, query):
+        query = (_parse_cached if len(raw_query) <= _CACHED_CHARS else params.parse)(route.query, raw_query)
+        read = query if isinstance(query, ReadQuery) else None
+        # Only a request that changes nothing may be cancelled at any point.
+        if (read is not None or route.handler in _READING) and isinstance(request.protocol, Connection):
             request.protocol.cancel_if_lost()
-        local = isinstance(query, ReadQuery) and query.consistency == "local"
+        local = read is not None and read.consistency == "local"
         if route.names_store and not local and call.store_name not in context.node.stores:
             await context.node.await_store(call.store_name)
         history = getattr(query, "history", None)
         if route.of_store and (history is not None or HISTORY in request.headers):
             await _require_history(call, history)
-        if isinstance(query, ReadQuery):
-            await _wait_until_readable(call.store, query)
-            if bounds := params.time_bounds(query):
+        if read is not None:
+            await _wait_until_readable(call.store, read)
+            if bounds := params.time_bounds(read):
                 await call.check_bounds(bounds)
         if route.offers:
-            call.media = negotiation.response_type(request.headers.get("Accept"), route.offers)
+            call.media = negotiation.response_type(request.headers.get(hdrs.ACCEPT), route.offers)
         response = await route.handler(call, query)
         # Send a large response only after its handler has returned, so that the handler's objects are freed first.
-        if isinstance(response, Paced):
+        if type(response) is Paced:
             await call.send(response)
         return response
-
-    def _default(self, struct: type[msgspec.Struct]) -> msgspec.Struct:
-        """Return an instance of `struct` with all defaults. Raises InvalidRequest if it has a required field."""
-        found = self._defaults.get(struct)
-        if found is None:
-            found = self._defaults[struct] = params.parse(struct, "")
-        return found
 
     def _ids(self, raw_ids: Mapping[str, str]) -> dict[str, str]:
         """Decode and validate the ids in a path. Raises InvalidRequest."""
@@ -216,11 +221,6 @@ class Service:
                     pointer="store",
                 )
         return ids
-
-
-def _only_reads(route: Route[Any], query: msgspec.Struct) -> bool:
-    """Return whether a request is read-only, and so may be cancelled at any point. Writes are never cancelled."""
-    return isinstance(query, ReadQuery) or route.handler in _READING
 
 
 async def _require_history(call: Call, in_query: str | None) -> None:

@@ -146,7 +146,7 @@ class Shoald:
             self._node,
             config,
             tokens,
-            now_ms=lambda: clock.wall().epoch_us // 1000,
+            now_ms=clock.epoch_ms,
             cluster=self._cluster,
         )
         self._service.context.backups = Backups(self._node)
@@ -159,7 +159,8 @@ class Shoald:
             self._supervisor.start("certificate", served.watch.run)
         stack.callback(self._trimmer.close)
         self._connections = Connections(
-            self._with_trimming(self._service.handle),
+            self._service.handle,
+            served=self._trimmer.served,
             limit=config.http.max_connections,
             header_timeout_s=config.http.header_timeout_ms / 1000,
         )
@@ -175,17 +176,6 @@ class Shoald:
         if mode is not None:
             await mode.join()
         self._diagnostics.log.add(clock.wall().epoch_us, "info", self.ready_line())
-
-    def _with_trimming(self, handle: Handler) -> Handler:
-        """Wrap `handle` so that the memory of large requests and responses is returned to the system afterwards."""
-
-        async def handle_and_trim(request: web.BaseRequest) -> web.StreamResponse:
-            try:
-                return await handle(request)
-            finally:
-                self._trimmer.served(max(request.content_length or 0, request.writer.output_size))
-
-        return handle_and_trim
 
     async def _open_node(self, clock: Clock) -> _Mode | None:
         """Open the node in the configured mode, and import only the code of that mode."""
@@ -290,7 +280,8 @@ class Shoald:
         proxy = context.leader_proxy = LeaderProxy(cluster, mode.sessions)
         self._stack.push_async_callback(mode.sessions.close)
         forwarded = Connections(
-            self._with_trimming(self._service.handle_forwarded),
+            self._service.handle_forwarded,
+            served=self._trimmer.served,
             limit=PEER_CONNECTIONS,
             header_timeout_s=self._config.http.header_timeout_ms / 1000,
         )

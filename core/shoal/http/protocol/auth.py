@@ -57,7 +57,7 @@ class Access:
 
     def check(self, stream_id: str) -> None:
         """Raises Forbidden if the token does not grant this stream."""
-        if not self.allows(stream_id):
+        if self.patterns and not self.allows(stream_id):
             raise Forbidden(
                 f"the token is for the streams {', '.join(self.patterns)}, not for {stream_id!r}",
                 stream_id=stream_id,
@@ -135,7 +135,7 @@ class Authenticator:
         """Whether requests need no token now."""
         if self.stale:
             await self.refresh()
-        return self._closed is None and self._open
+        return self._closed is None and not self._guarded
 
     async def authorize(self, role: Role, authorization: str | None) -> Access:
         """Like `authorize_cached`, but reloads the tokens first if necessary."""
@@ -156,7 +156,7 @@ class Authenticator:
         """
         if self._closed is not None:
             raise self._closed
-        if self._open:
+        if not self._guarded:
             return EVERYTHING
         if not self._tokens:
             raise Unauthorized(
@@ -173,10 +173,6 @@ class Authenticator:
         if not token.grants(role):
             raise Forbidden(f"this needs the role {role}, but the token has {token.role}")
         return Access(token.streams, token)
-
-    @property
-    def _open(self) -> bool:
-        return not self._guarded
 
     @property
     def stale(self) -> bool:
@@ -230,7 +226,7 @@ class Authenticator:
         if self._closed is not None:
             return False
         if access.token is None:
-            return self._open
+            return not self._guarded
         return any(token.id == access.token.id for token in self._tokens)
 
 

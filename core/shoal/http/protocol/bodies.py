@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import gzip
 import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from io import BytesIO
@@ -75,11 +75,11 @@ class BodyReader:
         async with self._decoding:
             return await asyncio.to_thread(work)
 
-    async def read(self, request: web.BaseRequest, max_bytes: int | None = None) -> bytes:
+    def read(self, request: web.BaseRequest, max_bytes: int | None = None) -> Awaitable[bytes]:
         """The whole body. Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest."""
         if request.headers.get("Content-Encoding", "identity").lower() != "identity":
             raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
-        return await self._as_sent(request, max_bytes or self._limit)
+        return self._as_sent(request, max_bytes or self._limit)
 
     async def read_inflated(self, request: web.BaseRequest, max_bytes: int | None = None) -> bytes:
         """Like `read`, but the body may be compressed with gzip. The limit applies before and after decompression."""
@@ -94,15 +94,15 @@ class BodyReader:
         return await self.in_thread(_inflate, raw, limit)
 
     async def _as_sent(self, request: web.BaseRequest, limit: int) -> bytes:
-        length = request.content_length
-        if length is not None and length > limit:
-            raise _too_large(length, limit)
         content = request.content
         if content.is_eof():
             body = content.read_nowait()
             if len(body) > limit:
                 raise _too_large(len(body), limit)
             return body
+        length = request.content_length
+        if length is not None and length > limit:
+            raise _too_large(length, limit)
         if request.headers.get("Expect", "").lower() == "100-continue":
             await request.writer.write(_CONTINUE)
             request.writer.output_size = 0  # aiohttp must not count "100 Continue" as the response

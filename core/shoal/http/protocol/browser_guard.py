@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
@@ -34,7 +35,7 @@ class Browsers:
     def check_host(self, request: web.BaseRequest) -> None:
         """Raise Forbidden if the `Host` header is neither local nor allowed. Used only on nodes without tokens."""
         for host in request.headers.getall("Host", []):
-            if not self._is_own(host):
+            if not _is_own(host, self._hosts):
                 raise Forbidden(
                     f"a node without tokens accepts only local host names, and {host[:200]!r} is not one: "
                     "use localhost or 127.0.0.1, add the name to http.allowed_hosts, or create a token"
@@ -61,12 +62,8 @@ class Browsers:
 
     def preflight(self, request: web.BaseRequest) -> web.Response | None:
         """The response to a CORS preflight request from an allowed origin; None for any other request."""
-        requested = request.headers.get(_REQUEST_METHOD)
-        if (
-            request.method != "OPTIONS"
-            or requested is None
-            or request.headers.get("Origin") not in self._origins
-        ):
+        requested = request.headers.get(_REQUEST_METHOD) if request.method == "OPTIONS" else None
+        if requested is None or request.headers.get("Origin") not in self._origins:
             return None
         headers = {"Access-Control-Allow-Methods": requested, "Access-Control-Max-Age": str(_PREFLIGHT_S)}
         if wanted := request.headers.get("Access-Control-Request-Headers"):
@@ -84,9 +81,11 @@ class Browsers:
             response.headers["Access-Control-Allow-Origin"] = str(origin)
             response.headers["Access-Control-Expose-Headers"] = _EXPOSED
 
-    def _is_own(self, host: str) -> bool:
-        parts = _HOST.fullmatch(host)
-        if parts is None:
-            return False
-        name = parts[1].strip("[]").removesuffix(".").lower()
-        return is_loopback(name) or name.endswith(".localhost") or name in self._hosts
+
+@lru_cache(maxsize=32)  # Parsing an IP address for every request is slow.
+def _is_own(host: str, allowed: frozenset[str]) -> bool:
+    parts = _HOST.fullmatch(host)
+    if parts is None:
+        return False
+    name = parts[1].strip("[]").removesuffix(".").lower()
+    return is_loopback(name) or name.endswith(".localhost") or name in allowed

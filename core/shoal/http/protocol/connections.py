@@ -17,6 +17,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from aiohttp import web
+from aiohttp.http import RawRequestMessage, StreamWriter
 
 from shoal import errors
 from shoal.http.protocol import problems
@@ -48,13 +49,23 @@ _log = logging.getLogger(__name__)
 
 
 class Connections(web.Server):
-    """aiohttp's server with a connection limit. Connections beyond the limit get a 503 response and are closed."""
+    """aiohttp's server with a connection limit. Connections beyond the limit get a 503 response and are closed.
+
+    After each request, `served` is called with the larger of the bytes received in its body and the bytes sent so far.
+    """
 
     def __init__(
-        self, handler: Handler, *, limit: int, header_timeout_s: float, stall_s: float = _STALL_S
+        self,
+        handler: Handler,
+        *,
+        limit: int,
+        header_timeout_s: float,
+        stall_s: float = _STALL_S,
+        served: Callable[[int], None] = lambda _size: None,
     ) -> None:
         super().__init__(self._respond, **_SETTINGS)
         self._handler = handler
+        self._served = served
         self.limit = limit
         self.header_timeout_s = header_timeout_s
         self.stall_s = stall_s
@@ -90,6 +101,7 @@ class Connections(web.Server):
             return response
         finally:
             self._in_flight -= 1
+            self._served(max(request.content.total_bytes, request.writer.output_size))
             if self._drained is not None and not self._in_flight:
                 self._drained.set()
 
@@ -178,13 +190,44 @@ class Connection(web.RequestHandler):
         if self._head_bytes > _HEAD_BYTES:
             self.force_close()
             return
-        if not self._head_since:
-            self._await_head()
-        self._head_bytes += len(data)
         super().data_received(data)
         if self._request_count != self._responses:
             self._head_since = 0.0
             self._head_bytes = 0
+            return
+        self._head_bytes += len(data)
+        if not self._head_since:
+            self._await_head()
+
+    async def _handle_request(
+        self, request: web.BaseRequest, start_time: float | None, request_handler: Handler
+    ) -> tuple[web.StreamResponse, bool]:
+        """Handle `request`, and then each following request that arrives alone and complete, in the same task.
+
+        aiohttp would start a task for each request, which is slow. All other requests are left in aiohttp's queue:
+        pipelined and invalid ones, upgrades, and those whose body is still arriving.
+        """
+        loop, messages, task = self._loop, self._messages, asyncio.current_task()
+        while True:
+            response, reset = await super()._handle_request(request, start_time, request_handler)
+            stays_open = response.keep_alive and not (reset or self._close or self._force_close)
+            if messages or not stays_open or self._request_count != self._responses:
+                return response, reset
+            self._next_keepalive_close_time = close_at = self._time() + _KEEPALIVE_S
+            if self._keepalive_handle is None:
+                self._keepalive_handle = loop.call_at(close_at, self._process_keepalive)
+            self._waiter = loop.create_future()
+            try:
+                await self._waiter
+            finally:
+                self._waiter = None
+            message, body = messages[0]
+            usual = isinstance(message, RawRequestMessage) and not message.upgrade and body.is_eof()
+            if not usual or len(messages) > 1 or self._parser is None:
+                return response, reset
+            messages.clear()
+            self._parser.message_consumed()
+            request = web.BaseRequest(message, body, self, StreamWriter(self, loop), task, loop)
 
     def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - inherited signature
         """Resume reading only if it was paused. aiohttp calls this after every body, and the base method is slow."""

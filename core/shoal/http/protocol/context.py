@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
-from aiohttp import web
+from aiohttp import hdrs, web
 
 from shoal.alarms.runner import AlarmRunner
 from shoal.base.ids import EventIds
@@ -281,7 +281,7 @@ class Context:
 class Call:
     """A request that a handler processes."""
 
-    __slots__ = ("access", "context", "ids", "media", "request", "route")
+    __slots__ = ("access", "context", "ids", "media", "request", "route", "store_name")
 
     def __init__(
         self,
@@ -298,11 +298,8 @@ class Call:
         self.access = access
         self.media = JSON
         """The media type of the response, negotiated with the client."""
-
-    @property
-    def store_name(self) -> str:
+        self.store_name = ids.get("store", DEFAULT_STORE)
         """The name of the store in the path, or `main`."""
-        return self.ids.get("store", DEFAULT_STORE)
 
     @property
     def store(self) -> LocalStore:
@@ -347,10 +344,10 @@ class Call:
         """
         await check_bounds(self.store.streams, bounds, "local", self.access.patterns)
 
-    async def body(self) -> bytes:
+    def body(self) -> Awaitable[bytes]:
         """The request's body. Raises BodyTooLarge, SlowBody, TooBusy."""
         declared = self.route.body
-        return await self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
+        return self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
 
     async def decoded(self, shape: type[T], limits: Limits) -> T:
         """Decode the body as `shape`. Raises InvalidRequest, UnsupportedMediaType and the errors of `body`."""
@@ -378,8 +375,8 @@ class Call:
         headers, route = response.headers, self.route
         if route.names_store and HISTORY not in headers and self.store_name in self.context.node.stores:
             headers[HISTORY] = self.store.history
-        if route.varies and "Accept" not in headers.getall("Vary", ()):
-            headers.add("Vary", "Accept")
+        if route.varies and "Accept" not in headers.getall(hdrs.VARY, ()):
+            headers.add(hdrs.VARY, "Accept")
         self.context.browsers.share(self.request, response)
 
     def in_parts(

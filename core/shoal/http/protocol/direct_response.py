@@ -14,45 +14,33 @@ from aiohttp import HttpVersion11, web
 from aiohttp.abc import AbstractStreamWriter
 
 
-class Reply(web.Response):
-    """A small response that bypasses aiohttp's writer on keep-alive connections.
+class Reply(web.StreamResponse):
+    """A small response with at least one header, which bypasses aiohttp's writer on keep-alive connections.
 
     Headers are not escaped, so they must not contain anything from the client's headers or body.
     """
 
     def __init__(self, status: int, body: bytes, headers: Mapping[str, str]) -> None:
-        super().__init__(status=status, body=body, headers=headers)
+        super().__init__(status=status, headers=headers)
         self._content = body
-        self._sent = False
-
-    @property
-    def keep_alive(self) -> bool | None:
-        """Always true after a direct write, which happens only if the connection stays open."""
-        return True if self._sent else super().keep_alive
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
-        if super().keep_alive is False or not request.keep_alive or request.version != HttpVersion11:
-            return await super().prepare(request)
-        transport = request.transport
+        body, connection = self._content, request.protocol
+        if self._keep_alive is False or not request.keep_alive or request.version != HttpVersion11:
+            self.content_length = len(body)
+            writer = await super().prepare(request)
+            await self.write(body)
+            return writer
+        transport = connection.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the client disconnected before the response was sent")
-        transport.write(self._encoded())
-        self._sent = True
-        if request.protocol.writing_paused:
+        lines = "\r\n".join(map(": ".join, self._headers.items()))
+        head = f"{_STATUS_LINES[self._status]}{lines}\r\nContent-Length: {len(body)}\r\nDate: {_date.now()}\r\n\r\n"
+        transport.write(head.encode("ascii") + body)
+        self._keep_alive = self._eof_sent = True
+        if connection.writing_paused:
             await request.writer.drain()
-        return request.writer
-
-    async def write_eof(self, data: bytes = b"") -> None:
-        if not self._sent:
-            await super().write_eof(data)
-
-    def _encoded(self) -> bytes:
-        body = self._content
-        lines = "".join([f"{name}: {value}\r\n" for name, value in self.headers.items()])
-        head = (
-            f"{_STATUS_LINES[self.status]}{lines}Content-Length: {len(body)}\r\nDate: {_date.now()}\r\n\r\n"
-        )
-        return head.encode("ascii") + body
+        return None
 
 
 class _Date:

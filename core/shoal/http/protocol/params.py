@@ -129,9 +129,10 @@ def parse(struct: type[Q], query: str) -> Q:
     """Parse a raw query string into `struct`. Raises InvalidRequest, which names the invalid parameter."""
     readers = _readers(struct)
     values: dict[str, Any] = {}
-    for part in query.split("&") if query else ():
+    escaped = "%" in query or not query.isascii()
+    for part in query.replace("+", " ").split("&") if query else ():
         raw_name, equals, raw_value = part.partition("=")
-        name = unquote(raw_name.replace("+", " "), "query")
+        name = unquote(raw_name, "query") if escaped else raw_name
         reader = readers.get(name)
         if reader is None:
             known = ", ".join(readers) or "no parameters"
@@ -142,7 +143,7 @@ def parse(struct: type[Q], query: str) -> Q:
             raise InvalidRequest(
                 f"the parameter {name!r} is empty: give it a value or leave it out", pointer=name
             )
-        values[name] = reader(name, unquote(raw_value.replace("+", " "), name))
+        values[name] = reader(name, unquote(raw_value, name) if escaped else raw_value)
     try:
         return msgspec.convert(values, struct)
     except msgspec.ValidationError as error:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from aiohttp import web
+from aiohttp import hdrs, web
 from msgspec import UNSET, UnsetType
 
 from shoal.errors import InvalidRequest, ShoalError, WrongExpectedVersion
@@ -29,11 +29,15 @@ _UNSUPPORTED: Final = {
     "Idempotency-Key": "it is not a header that this release supports; give each event an id to make retries safe",
 }
 """Maps headers to advice for the client. A write with such a header is refused unless its route supports it."""
+_CHECKED: Final = (MATCH, NONE_MATCH, *_UNSUPPORTED)
 
 
 def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
     """Raise InvalidRequest if the request has a precondition header that is not listed in `honoured`."""
-    headers, reads = request.headers, request.method in READS
+    headers = request.headers
+    if not any(map(headers.__contains__, _CHECKED)):
+        return
+    reads = request.method in READS
     if not reads:
         for name, remedy in _UNSUPPORTED.items():
             if name in headers and name not in honoured:
@@ -51,7 +55,7 @@ def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
 
 def given(request: web.BaseRequest) -> bool:
     """Whether the request has a precondition in a header."""
-    return MATCH in request.headers or NONE_MATCH in request.headers
+    return hdrs.IF_MATCH in request.headers or hdrs.IF_NONE_MATCH in request.headers
 
 
 def status_of(request: web.BaseRequest, error: ShoalError) -> int | None:
@@ -114,13 +118,17 @@ def one_expectation(*sources: int | UnsetType | None) -> int:
 
     Raises InvalidRequest if the version is invalid or is given more than once.
     """
-    named = [version for version in sources if version is not None and version is not UNSET]
-    if len(named) > 1:
-        raise InvalidRequest(
-            "the expected version is given more than once: in the query, the body or a header",
-            pointer="expected_version",
-        )
-    return known_version(named[0], "expected_version") if named else ANY_VERSION
+    named = None
+    for version in sources:
+        if version is None or version is UNSET:
+            continue
+        if named is not None:
+            raise InvalidRequest(
+                "the expected version is given more than once: in the query, the body or a header",
+                pointer="expected_version",
+            )
+        named = version
+    return ANY_VERSION if named is None else known_version(named, "expected_version")
 
 
 def known_version(version: int, pointer: str) -> int:
