@@ -26,6 +26,7 @@ from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, conne
 from shoal.http.routes.devices import board_agent, microcontrollers, mip
 from shoal.http.routes.store import (
     append,
+    append_each,
     causation,
     copies,
     events,
@@ -50,6 +51,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
     chain(
         streams.ROUTES,
         append.ROUTES,
+        append_each.ROUTES,
         copies.ROUTES,
         events.ROUTES,
         causation.ROUTES,

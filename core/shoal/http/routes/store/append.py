@@ -239,7 +239,7 @@ def _events(
 ) -> tuple[list[ProposedEvent], SentEvents[Any]]:
     """Decode and validate an append's body. Return its events, and the whole decoded body."""
     sent, pointer = _read_events(raw, content_type, limits)
-    return _propose_all(sent.events, limits, ids, pointer), sent
+    return propose_all(sent.events, limits, ids, pointer), sent
 
 
 def _writes(
@@ -314,7 +314,7 @@ def _write(
     sent: SentWrite[SentEvent] | SentWrite[SentValue], limits: Limits, ids: EventIds, pointer: str
 ) -> Write:
     expected = preconditions.known_version(sent.expected_version, f"{pointer}/expected_version")
-    return Write(sent.stream_id, expected, _propose_all(sent.events, limits, ids, f"{pointer}/events"))
+    return Write(sent.stream_id, expected, propose_all(sent.events, limits, ids, f"{pointer}/events"))
 
 
 def _check_writes(sent: _Writes, limits: Limits, access: Access) -> None:
@@ -325,7 +325,7 @@ def _check_writes(sent: _Writes, limits: Limits, access: Access) -> None:
         access.check(write.stream_id)
 
 
-def _propose_all(sent: _Sent, limits: Limits, ids: EventIds, pointer: str) -> list[ProposedEvent]:
+def propose_all(sent: _Sent, limits: Limits, ids: EventIds, pointer: str) -> list[ProposedEvent]:
     """Validate and return the events. An error's JSON pointer is prefixed with `pointer` and the event's index."""
     check_event_count(len(sent), limits, pointer)
     proposed: list[ProposedEvent] = []
