@@ -12,7 +12,7 @@ import pytest
 from shoal.client import RetryPolicy
 from shoal.client.transport import CALLS_AT_ONCE
 from shoal.errors import OutcomeUnknown, Timeout, Unreachable
-from shoal.types import ANY_VERSION, EventFilter, NewEvent
+from shoal.types import ANY_VERSION, EventFilter, NewEvent, StreamWrite
 from tests.support.fakes.scripted_node import ScriptedNode, event_stream, json_response, never_respond
 from tests.support.fixtures.clients import Clients
 from tests.support.waiting import until
@@ -72,14 +72,17 @@ async def test_waiting_tails_and_pulls_do_not_block_appends(clients, waiting):
 
 async def test_concurrent_calls_are_limited_and_unsent_ones_are_not_applied(clients):
     async with ScriptedNode(never_respond) as node:
-        store = clients.connect(node, timeout_ms=500, retry=RetryPolicy(attempts=1))
-        results = await asyncio.gather(
-            *(store.streams.append("s", ANY_VERSION, [EVENT]) for _ in range(MANY)), return_exceptions=True
-        )
-        sent = len(node.seen)
-    unsent = [result for result in results if isinstance(result, Timeout) and result.outcome == "not-applied"]
-    assert sent == sum(isinstance(result, OutcomeUnknown) for result in results) <= CALLS_AT_ONCE
-    assert len(unsent) == MANY - sent
+        # The clock is fake, so the calls in flight are retried until it advances.
+        store = clients.connect(node, timeout_ms=300, retry=RetryPolicy(attempts=1_000, base_ms=0))
+        writes = [StreamWrite("s", ANY_VERSION, [EVENT])]
+        calls = [asyncio.create_task(store.streams.append_many(writes)) for _ in range(MANY)]
+        unsent = await asyncio.gather(*calls[CALLS_AT_ONCE:], return_exceptions=True)
+        await until(lambda: len({seen.body for seen in node.seen}) >= CALLS_AT_ONCE)
+        clients.clock.advance(300)
+        sent = await asyncio.gather(*calls[:CALLS_AT_ONCE], return_exceptions=True)
+    assert len({seen.body for seen in node.seen}) == CALLS_AT_ONCE
+    assert {type(error) for error in sent} == {OutcomeUnknown}
+    assert {(type(error), error.outcome) for error in unsent} == {(Timeout, "not-applied")}
 
 
 async def test_a_call_that_could_not_connect_to_any_node_is_not_applied(clients, backlogged_url):
