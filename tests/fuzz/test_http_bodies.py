@@ -55,6 +55,7 @@ TARGETS = st.sampled_from(
     [
         ("POST", "/v1/streams/s"),
         ("POST", "/v1/append"),
+        ("POST", "/v1/appends"),
         ("POST", "/v1/query"),
         ("PUT", "/v1/streams/s/snapshots/1"),
         ("PUT", "/v1/subscriptions/s"),
@@ -163,6 +164,8 @@ def test_a_valid_body_with_a_few_bytes_changed_is_accepted_or_refused(
     value: Any = {"events": [event]}
     if target[1] == "/v1/append":
         value = {"writes": [{"stream_id": "s", "events": [event]}]}
+    elif target[1] == "/v1/appends":
+        value = {"appends": [{"stream_id": "s", "events": [event]}] * 2}
     raw = bytearray(encoded(value, media))
     for _ in range(data.draw(st.integers(1, 3))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))

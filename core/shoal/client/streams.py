@@ -23,6 +23,7 @@ from shoal.client.selections import (
     time_params,
     whole,
 )
+from shoal.client.shared_appends import SharedAppends
 from shoal.client.tail import RemoteTail
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import (
@@ -30,6 +31,7 @@ from shoal.errors import (
     InvalidRequest,
     NotFound,
     OutcomeUnknown,
+    ShoalError,
     StreamNotFound,
     StreamTombstoned,
 )
@@ -76,6 +78,7 @@ class RemoteStreams(Streams):
     def __init__(self, transport: HttpTransport, ids: EventIds) -> None:
         self._transport = transport
         self._ids = ids
+        self._appends = SharedAppends(transport)
 
     # -- writing ---------------------------------------------------------------------------------
 
@@ -93,7 +96,12 @@ class RemoteStreams(Streams):
             stream_id, whole(expected_version, "expected_version"), self._prepare(events, "/events")
         )
         body = wire.append_body(write.events, write.expected_version, _deletion(reuse_ids, "reuse_ids"))
-        reply = await self._append(stream_path(stream_id), body, [write], skip_known=skip_known)
+        check_flag("skip_known", skip_known)
+        try:
+            reply = await self._appends.send(stream_id, body, skip_known=skip_known)
+        except ShoalError as error:
+            _explain(error, [write])
+            raise
         response = wire.decode(reply.body, wire.AppendedResponse)
         self._transport.saw(response.position)
         return Appended(
@@ -120,9 +128,15 @@ class RemoteStreams(Streams):
             prepared.append(Write(write.stream_id, expected, events))
             reuse_ids.append(_deletion(write.reuse_ids, f"/writes/{index}/reuse_ids"))
         body = wire.append_many_body(prepared, condition, reuse_ids)
-        reply = await self._append(
-            "/append", body, prepared, skip_known=skip_known, needs_history=_refers_to_position(condition)
-        )
+        check_flag("skip_known", skip_known)
+        params = {"skip_known": "true"} if skip_known else {}
+        try:
+            reply = await self._post(
+                "/append", body, Effect.KEYED, needs_history=_refers_to_position(condition), params=params
+            )
+        except ShoalError as error:
+            _explain(error, prepared)
+            raise
         response = wire.decode(reply.body, wire.AppendedManyResponse)
         self._transport.saw(response.position)
         return _appended_many(response, prepared)
@@ -374,31 +388,6 @@ class RemoteStreams(Streams):
             Request("GET", path, params=params, consistency=consistency, history=history)
         )
 
-    async def _append(
-        self,
-        path: str,
-        body: wire.Body,
-        writes: Sequence[Write],
-        *,
-        skip_known: bool,
-        needs_history: bool = False,
-    ) -> Reply:
-        check_flag("skip_known", skip_known)
-        params = {"skip_known": "true"} if skip_known else {}
-        try:
-            return await self._post(path, body, Effect.KEYED, needs_history=needs_history, params=params)
-        except InvalidRequest as error:
-            if error.pointer == "skip_known" and "is not a parameter" in error.detail:
-                raise InvalidRequest(
-                    "the node runs a release without skip_known: update every node, and then confirm the update "
-                    "with `shoal cluster confirm`",
-                    pointer="skip_known",
-                ) from error
-            raise
-        except OutcomeUnknown as error:
-            error.facts["event_ids"] = [unpack(event.event_id) for write in writes for event in write.events]
-            raise
-
     async def _post(
         self,
         path: str,
@@ -432,6 +421,18 @@ class RemoteStreams(Streams):
         for event in events:
             self._transport.saw(event.position)
         return [event.event() for event in events]
+
+
+def _explain(error: ShoalError, writes: Sequence[Write]) -> None:
+    """Add the event ids to an append's unknown outcome. Raises a clearer error if the node lacks `skip_known`."""
+    if isinstance(error, OutcomeUnknown):
+        error.facts["event_ids"] = [unpack(event.event_id) for write in writes for event in write.events]
+    elif error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail:
+        raise InvalidRequest(
+            "the node runs a release without skip_known: update every node, and then confirm the update "
+            "with `shoal cluster confirm`",
+            pointer="skip_known",
+        ) from error
 
 
 def _deletion(reuse_ids: int | None, pointer: str) -> int | None:

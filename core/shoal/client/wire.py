@@ -6,7 +6,7 @@ metadata contains binary data. Fields that older nodes omit have defaults here.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
 
@@ -113,6 +113,19 @@ class AppendedManyResponse(msgspec.Struct):
     duplicate: bool = False
 
 
+class AppendOutcome(msgspec.Struct):
+    """The outcome of one append in a shared request: its response, or its problem document."""
+
+    appended: Raw = Raw()
+    problem: Raw = Raw()
+
+
+class AppendOutcomes(msgspec.Struct):
+    """The response to a shared request."""
+
+    outcomes: list[AppendOutcome]
+
+
 class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """A subscription in a response, with its options as top-level fields. Unknown fields are ignored."""
 
@@ -182,6 +195,24 @@ def append_body(events: Sequence[ProposedEvent], expected_version: int, reuse_id
     """The body of an append to one stream."""
     cbor = _has_binary_metadata(events)
     return _body(_write_fields(events, expected_version, reuse_ids, cbor=cbor), cbor=cbor)
+
+
+def appends_body(appends: Iterable[tuple[str, Body, bool]]) -> bytes:
+    """The body of a shared request, from each append's stream id, JSON body and `skip_known`."""
+    items = [
+        b'{"stream_id":%b,%b%b'
+        % (_encode(stream_id), b'"skip_known":true,' if skip_known else b"", body.raw[1:])
+        for stream_id, body, skip_known in appends
+    ]
+    return b'{"appends":[%b]}' % b",".join(items)
+
+
+def outcomes(raw: bytes, count: int) -> list[AppendOutcome]:
+    """Decode the response to a shared request of `count` appends. Raises InternalError."""
+    found = decode(raw, AppendOutcomes).outcomes
+    if len(found) != count:
+        raise InternalError(f"the node returned {len(found)} outcomes for {count} appends", outcome="unknown")
+    return found
 
 
 def _write_fields(

@@ -31,6 +31,7 @@ CONFINED = {
     "/events/{event_id}",
     "/query",
     "/append",
+    "/appends",
     "/copies",
     "/scavenge",
     "/series",

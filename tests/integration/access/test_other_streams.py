@@ -129,6 +129,9 @@ REQUESTS: dict[str, list[Request]] = {
             "condition": {"query": {"items": [{"types": ["secret"]}]}, "after": 0},
         },
     ),
+    "POST /appends": bodies(
+        {"appends": [{"stream_id": name, "events": NEW} for name in ("kitchen-7", "secret", "zoo")]}
+    ),
     "PUT /streams/{stream_id}/snapshots/{version}": bodies({"data": {"n": 1}}),
     "POST /streams/{stream_id}/scavenge": bodies(CUT, CUT | {"before": SECONDS}),
     "POST /scavenge": [Request(f"?pattern={one}", CUT) for one in ("kitchen-*", "kitchen-*&from=hall", "*")],

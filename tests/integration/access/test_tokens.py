@@ -40,6 +40,7 @@ CALLS: list[tuple[str, str, object, str | None]] = [
     ("GET", "/metrics", None, "read"),
     ("POST", "/v1/streams/a", [EVENT], "append"),
     ("POST", "/v1/append", {"writes": [{"stream_id": "a", "events": [EVENT]}]}, "append"),
+    ("POST", "/v1/appends", {"appends": [{"stream_id": "a", "events": [EVENT]}]}, "append"),
     ("PUT", "/v1/streams/a/snapshots/0", {"data": {}}, "append"),
     ("DELETE", "/v1/streams/a/snapshots/0", None, "append"),
     ("DELETE", "/v1/streams/a", None, "admin"),

@@ -91,12 +91,13 @@ def _start(call: Call, store: LocalStore, sent: SentAppend) -> asyncio.Future[Ap
     try:
         check_writable_stream_id(sent.stream_id, context.limits)
         call.access.check(sent.stream_id)
-        expected = preconditions.known_version(sent.expected_version, "/expected_version")
+        expected = preconditions.known_version(sent.expected_version, "expected_version")
         write = Write(
             sent.stream_id, expected, propose_all(sent.events, context.limits, context.ids, "/events")
         )
+        reuse_ids = () if sent.reuse_ids is None else (sent.reuse_ids,)
         return asyncio.ensure_future(
-            store.streams.append_proposed([write], reuse_ids=(sent.reuse_ids,), skip_known=sent.skip_known)
+            store.streams.append_proposed([write], None, reuse_ids, skip_known=sent.skip_known)
         )
     except ShoalError as error:
         refused: asyncio.Future[AppendedMany] = asyncio.Future()

@@ -1,0 +1,239 @@
+"""Sends the appends that begin in the same iteration of the event loop in one request.
+
+A shared request is only the first attempt of its appends. An append that fails or is overdue continues alone, so it
+has the same retries, deadline and error as any other call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from shoal.client import wire
+from shoal.client.http_request import Reply
+from shoal.client.node_selection import Endpoint
+from shoal.client.problems import error_of
+from shoal.client.retry import Effect
+from shoal.client.selections import stream_path
+from shoal.client.transport import Attempt, HttpTransport, Request
+from shoal.errors import InvalidRequest, ShoalError, Timeout, Unavailable, rebuild
+from shoal.types import JSON
+
+APPENDS_PER_REQUEST: Final = 128
+BYTES_PER_REQUEST: Final = 128 * 1024
+"""The limit on the appends' bodies in a shared request. With their stream ids, it stays below the node's limit."""
+SHAREABLE_BYTES: Final = 16 * 1024
+"""A larger append is sent alone. It would gain little, and would delay the others."""
+APPENDS_AT_ONCE: Final = 1_024
+"""The maximum number of shareable appends in progress. Further ones wait, so that a burst does not flood the node."""
+REQUESTS_AT_ONCE: Final = 32
+"""The maximum number of shared requests in flight. Further appends are sent alone."""
+REFUSED_MS: Final = 30_000
+"""How long appends are sent alone after a shared request was refused. The node may have been updated by then."""
+
+
+class _Append:
+    """An append that waits for its first attempt."""
+
+    __slots__ = ("began_ms", "body", "first", "late", "request", "skip_known", "stream_id")
+
+    def __init__(self, stream_id: str, body: wire.Body, began_ms: int, *, skip_known: bool) -> None:
+        self.stream_id = stream_id
+        self.body = body
+        self.skip_known = skip_known
+        self.began_ms = began_ms
+        self.first: asyncio.Future[Reply | Attempt | None] = asyncio.Future()
+        """The response, or an attempt that failed or is overdue, or None if the append has yet to be sent alone."""
+        self.late: asyncio.Future[Reply] | None = None
+        """Receives the result of an attempt that was handed to the transport."""
+        self.request: _SharedRequest | None = None
+
+    def alone(self) -> Request:
+        """Return a request for only this append."""
+        params = {"skip_known": "true"} if self.skip_known else {}
+        path, body = stream_path(self.stream_id), self.body
+        return Request("POST", path, Effect.KEYED, params, body.raw, body.content_type)
+
+    def hand_over(self, node: Endpoint) -> None:
+        """Let the caller continue with the transport's retries, unless it has already continued or was cancelled."""
+        if not self.first.done():
+            self.late = asyncio.Future()
+            self.first.set_result(Attempt(node, self.late))
+
+    def succeed(self, reply: Reply) -> None:
+        """Deliver the response."""
+        if not self.first.done():
+            self.first.set_result(reply)
+        elif self.late is not None and not self.late.done():
+            self.late.set_result(reply)
+
+    def fail(self, node: Endpoint, error: Exception) -> None:
+        """Deliver the error of the attempt."""
+        self.hand_over(node)
+        if self.late is not None and not self.late.done():
+            self.late.set_exception(error)
+            self.late.exception()  # otherwise asyncio logs the error if the caller is cancelled before it resumes
+
+
+class SharedAppends:
+    """Sends the appends of one client. No append waits for a timer or for the response to another one."""
+
+    def __init__(self, transport: HttpTransport) -> None:
+        self._transport = transport
+        self._now_ms = transport.options.clock.monotonic_ms
+        self._gathered: list[_Append] = []
+        self._room = asyncio.Semaphore(APPENDS_AT_ONCE)
+        self._in_flight: set[asyncio.Task[None]] = set()
+        self._refused_ms: int | None = None
+
+    async def send(self, stream_id: str, body: wire.Body, *, skip_known: bool) -> Reply:
+        """Send an append with retries, and return the response to it. Raises the errors of `HttpTransport.call`."""
+        append = _Append(stream_id, body, self._now_ms(), skip_known=skip_known)
+        refused = self._refused_ms is not None and append.began_ms < self._refused_ms + REFUSED_MS
+        if refused or len(body.raw) > SHAREABLE_BYTES or body.content_type != JSON:
+            return await self._transport.call(append.alone())
+        await (self._wait_for_room() if self._room.locked() else self._room.acquire())
+        try:
+            await self._gather(append)
+            first = await append.first
+            if isinstance(first, Reply):
+                return first
+            return await self._transport.resume(append.alone(), append.began_ms, first)
+        finally:
+            self._room.release()
+            if append.request is not None:
+                append.request.leave(append)
+
+    async def _wait_for_room(self) -> None:
+        timeout_ms = self._transport.options.timeout_ms
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                await self._room.acquire()
+        except TimeoutError as error:
+            raise Timeout(
+                f"this append waited {timeout_ms} ms for earlier ones and was not sent; start fewer appends at once"
+            ) from error
+
+    async def _gather(self, append: _Append) -> None:
+        """Add an append to the next request. The first caller lets the other ready tasks run, and then starts it."""
+        self._gathered.append(append)
+        if len(self._gathered) > 1:
+            return
+        try:
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            append.first.cancel()
+            raise
+        finally:
+            gathered, self._gathered = self._gathered, []
+            for group in _groups(gathered):
+                self._start(group)
+
+    def _start(self, group: list[_Append]) -> None:
+        if len(group) == 1 or len(self._in_flight) >= REQUESTS_AT_ONCE:
+            for append in group:
+                append.first.set_result(None)
+            return
+        task = _SharedRequest(self._transport, group, self._note_refusal).task
+        self._in_flight.add(task)
+        task.add_done_callback(self._in_flight.discard)
+
+    def _note_refusal(self) -> None:
+        self._refused_ms = self._now_ms()
+
+
+def _groups(appends: list[_Append]) -> Iterator[list[_Append]]:
+    """Split appends into groups that fit into a request, and leave out the cancelled ones."""
+    group: list[_Append] = []
+    size = 0
+    for append in appends:
+        if append.first.cancelled():
+            continue
+        if len(group) == APPENDS_PER_REQUEST or size + len(append.body.raw) > BYTES_PER_REQUEST:
+            yield group
+            group, size = [], 0
+        group.append(append)
+        size += len(append.body.raw)
+    if group:
+        yield group
+
+
+class _SharedRequest:
+    """One attempt of several appends. It is cancelled when none of their callers is left."""
+
+    def __init__(
+        self, transport: HttpTransport, appends: list[_Append], on_refusal: Callable[[], None]
+    ) -> None:
+        self._transport = transport
+        self._appends = appends
+        self._callers = len(appends)
+        self._on_refusal = on_refusal
+        self._node = transport.nodes.pick(transport.options.clock.monotonic_ms(), leader_first=True)
+        for append in appends:
+            append.request = self
+        self.task = asyncio.create_task(self._run(), name="shared appends")
+
+    def leave(self, append: _Append) -> None:
+        """Note that the call of `append` has ended."""
+        append.request = None  # breaks the reference cycle, so that the bodies are freed at once
+        self._callers -= 1
+        if not self._callers:
+            self.task.cancel()
+
+    async def _run(self) -> None:
+        overdue = asyncio.get_running_loop().call_later(
+            self._transport.options.attempt_ms / 1000, self._hedge
+        )
+        try:
+            await self._send()
+        except Exception as error:  # noqa: BLE001 - every caller receives the error
+            self._fail(error)
+        finally:
+            overdue.cancel()
+            for append in self._appends:
+                append.first.cancel()  # if this task is cancelled from outside, no caller may wait forever
+
+    async def _send(self) -> None:
+        appends, options = self._appends, self._transport.options
+        body = wire.appends_body([(each.stream_id, each.body, each.skip_known) for each in appends])
+        deadline_ms = min(each.began_ms for each in appends) + options.timeout_ms
+        reply = await self._transport.send_once(
+            self._node,
+            Request("POST", "/appends", Effect.KEYED, body=body),
+            max(1, deadline_ms - options.clock.monotonic_ms()),
+        )
+        for append, outcome in zip(appends, wire.outcomes(reply.body, len(appends)), strict=True):
+            if outcome.problem:
+                append.fail(self._node, error_of(500, bytes(outcome.problem)))
+            else:
+                append.succeed(Reply(reply.status, reply.headers, bytes(outcome.appended)))
+
+    def _hedge(self) -> None:
+        """Let each append also try another node, because this one has not responded in time."""
+        if self._transport.several:
+            for append in self._appends:
+                append.hand_over(self._node)
+
+    def _fail(self, error: Exception) -> None:
+        """Handle a failure of the whole request."""
+        if isinstance(error, ShoalError) and not error.retryable and error.outcome == "not-applied":
+            # The node is of an older release, or has lower limits, or one append spoils the body. Sent alone, each
+            # append gets its own result.
+            if type(error) is not InvalidRequest:
+                self._on_refusal()
+            for append in self._appends:
+                if not append.first.done():
+                    append.first.set_result(None)
+            error = Unavailable(f"the node refused a request with several appends: {error.detail}")
+        for append in self._appends:
+            append.fail(self._node, _copy(error))
+
+
+def _copy(error: Exception) -> Exception:
+    """Return a separate error for one caller, because each call records its own outcome and event ids in it."""
+    if not isinstance(error, ShoalError):
+        return error
+    copy = rebuild(error.code, error.detail, error.facts)
+    copy.outcome, copy.__cause__ = error.outcome, error.__cause__
+    return copy

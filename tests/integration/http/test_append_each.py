@@ -1,0 +1,113 @@
+"""`POST /v1/appends`, and the client that uses it: each append has the outcome that it would have alone."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import shoal
+from shoal import ANY_VERSION, NO_STREAM, NewEvent
+from shoal.errors import Forbidden, InvalidRequest
+from shoal.http.protocol.bodies import LARGE_BYTES
+from shoal.security.tokens import TokenFile
+from tests.support.fixtures.http_node import HttpNode, running_node
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+EVENT = {"event_type": "t", "data": 1}
+
+
+def to(stream_id: str, **fields: Any) -> dict[str, Any]:
+    return {"stream_id": stream_id, "events": [EVENT]} | fields
+
+
+async def test_each_append_has_the_outcome_that_it_would_have_alone(server: HttpNode) -> None:
+    known = EVENT | {"event_id": "known"}
+    appends = [
+        to("a", events=[known], expected_version=NO_STREAM),
+        to("a", expected_version=NO_STREAM),
+        to("a", expected_version=0),
+        to("a", events=[known]),
+        to("a", events=[known, EVENT], skip_known=True),
+        to("$system"),
+        to("b", events=[EVENT, {"event_type": "t"}]),
+        to("b", expected_version=-3),
+        to("b", events=[]),
+        to("b"),
+    ]
+    other = await server.fresh()
+    alone = []
+    for each in appends:
+        body = {name: value for name, value in each.items() if name != "stream_id"}
+        reply = await other.call("POST", f"/v1/streams/{each['stream_id']}", body)
+        alone.append({"appended" if reply.status < 300 else "problem": reply.json})
+    shared = await server.call("POST", "/v1/appends", {"appends": appends})
+    outcomes = shared.json["outcomes"]
+    assert [sorted(each) for each in outcomes] == [sorted(each) for each in alone]
+    assert shared.status == 200
+    for one, expected in zip(without_positions(outcomes), without_positions(alone), strict=True):
+        assert one == expected
+    stored = (await server.call("GET", "/v1/streams/b")).json["events"]
+    assert [event["position"] for event in stored] == [outcomes[-1]["appended"]["position"]]
+
+
+def without_positions(outcomes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Appends to different streams may be stored in any order."""
+    return [(each.get("appended") or each["problem"]) | {"position": None} for each in outcomes]
+
+
+@pytest.mark.parametrize(
+    ("appends", "code"),
+    [
+        ([], "invalid-request"),
+        ([to("a"), to("b", unknown=1)], "invalid-request"),
+        ([to("a")] * 257, "body-too-large"),
+        ([to("a"), to("b", events=[EVENT | {"data": "x" * LARGE_BYTES}])], "body-too-large"),
+    ],
+    ids=["empty", "unknown field", "too many", "too large"],
+)
+async def test_a_malformed_or_oversized_request_stores_nothing(
+    server: HttpNode, appends: Any, code: str
+) -> None:
+    assert (await server.call("POST", "/v1/appends", {"appends": appends})).code == code
+    assert (await server.call("GET", "/v1/events")).json["events"] == []
+
+
+async def test_an_append_that_spoils_the_body_fails_alone(shared_node: HttpNode) -> None:
+    def nested(depth: int) -> Any:
+        return [nested(depth - 1)] if depth else 1
+
+    async with shoal.connect(shared_node.url) as store:
+        calls = [store.streams.append("deep", ANY_VERSION, [NewEvent("t", nested(n))]) for n in (64, 65)]
+        calls.append(store.streams.append("deep", -9, [NewEvent("t", 1)]))
+        good, *bad = await asyncio.gather(*calls, return_exceptions=True)
+    assert good == 0
+    assert [type(error) for error in bad] == [InvalidRequest] * 2
+
+
+async def test_the_client_keeps_order_options_and_access_checks(tmp_path: Path) -> None:
+    token = await asyncio.to_thread(TokenFile(tmp_path).add, "append", streams=["mine-*"])
+    admin = await asyncio.to_thread(TokenFile(tmp_path).add, "admin")
+    known, new = NewEvent("t", b"\xff", event_id="known"), NewEvent("t", 1)
+    async with running_node(tmp_path) as node, shoal.connect(node.url, token=token) as store:
+        append = store.streams.append
+        first, refused, skipping, conflict, *more = await asyncio.gather(
+            append('mine-"/é', NO_STREAM, [known]),
+            append("theirs", ANY_VERSION, [new]),
+            append('mine-"/é', ANY_VERSION, [known, new], skip_known=True),
+            append('mine-"/é', 7, [new]),
+            *(append("mine-2", version - 1, [new]) for version in range(20)),
+            return_exceptions=True,
+        )
+        headers = {"Authorization": f"Bearer {admin}"}
+        metrics = (await node.call("GET", "/metrics", headers=headers)).body.decode().splitlines()
+        assert (await node.call("GET", "/v1/streams/theirs", headers=headers)).status == 404
+    assert (first, first.stream_id, skipping, skipping.skipped) == (0, 'mine-"/é', 1, 1)
+    assert isinstance(refused, Forbidden)
+    assert (conflict.expected, conflict.actual, conflict.outcome) == (7, 1, "not-applied")
+    assert more == list(range(20))
+    answers = {line.split('"')[1]: float(line.split()[-1]) for line in metrics if "answers_total{" in line}
+    assert (answers["403"], answers["409"], answers.get("201")) == (1, 1, None)
