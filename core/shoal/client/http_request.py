@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from aiohappyeyeballs import AddrInfoType
     from yarl import URL
 
-    from shoal.client.small_post import SmallPosts
+    from shoal.client.small_post import PostConnection, PostPool
 
 EVENT_STREAM = "text/event-stream"
 HISTORY = "Shoal-History"
@@ -57,10 +57,20 @@ class Outgoing(NamedTuple):
 class Sending:
     """Records whether a request obtained a connection. If not, the node cannot have received the request."""
 
-    __slots__ = ("connected",)
+    __slots__ = ("connected", "post", "waited_ms")
 
     def __init__(self) -> None:
         self.connected = False
+        self.post: PostConnection | None = None
+        """The connection on which the request is in flight, if it is a small POST."""
+        self.waited_ms = 0
+        """How long `HttpExchange.try_post` has waited in vain for the response."""
+
+    def release(self) -> None:
+        """Give up the connection in `post`, if any."""
+        if self.post is not None:
+            self.post.release()
+            self.post = None
 
 
 class Reply(NamedTuple):
@@ -79,7 +89,7 @@ class HttpExchange:
         self._tls = True if tls is None else tls
         self._session: aiohttp.ClientSession | None = None
         self._sockets: WeakSet[socket.socket] = WeakSet()
-        self._small_posts = lru_cache(maxsize=64)(self._make_small_posts)
+        self._posts: dict[str, PostPool] = {}
         self._closed = False
         self.is_inherited = False
         """Whether the connections were opened before a fork, and therefore belong to the parent process."""
@@ -107,6 +117,24 @@ class HttpExchange:
         if self._session is not None:
             await self._session.close()
 
+    async def try_post(self, url: str, outgoing: Outgoing, wait_ms: int, sending: Sending) -> Reply | None:
+        """Send a small POST on an idle connection, and return the response if it succeeds within `wait_ms`.
+
+        Otherwise return None. `send` with the same `sending` then continues the request, and does not send it twice.
+        The caller must release `sending` in the end.
+        """
+        pool = self._posts.get(url)
+        if pool is None or self._closed or self.is_inherited or not _is_small_post(outgoing):
+            return None
+        post = sending.post = pool.send_if_idle(outgoing)
+        if post is None:
+            return None
+        sending.connected = True
+        await post.wait(wait_ms / 1000)
+        if post.outcome is None:
+            sending.waited_ms = wait_ms
+        return post.outcome if isinstance(post.outcome, Reply) and post.outcome.status < 300 else None
+
     async def send(
         self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending | None = None
     ) -> Reply:
@@ -118,11 +146,9 @@ class HttpExchange:
 
         sending = sending or Sending()
         try:
-            session = self._open()
-            if _is_small_post(outgoing) and (posts := self._small_posts(session.connector, url, connect_ms)):
-                history = f"{HISTORY}: {outgoing.history}\r\n" if outgoing.history else ""
-                async with asyncio.timeout(timeout_ms / 1000):
-                    reply = Reply(*await posts.send(outgoing, history, sending))
+            if _is_small_post(outgoing) and (pool := self._posts.get(url) or self._add_pool(url)):
+                async with asyncio.timeout((timeout_ms - sending.waited_ms) / 1000):
+                    reply = await self._post(pool, outgoing, connect_ms, sending)
             else:
                 reply = await self._request(url, outgoing, timeout_ms, connect_ms, sending)
         except aiohttp.ConnectionTimeoutError as error:
@@ -137,15 +163,29 @@ class HttpExchange:
             raise _with_retry_after(error_of(reply.status, reply.body), reply.headers)
         return reply
 
-    def _make_small_posts(
-        self, connector: aiohttp.BaseConnector, url: str, connect_ms: int
-    ) -> SmallPosts | None:
+    def _add_pool(self, url: str) -> PostPool | None:
         """Return None if the URL or the token is unusual, so that aiohttp's client checks it."""
-        from shoal.client.small_post import SmallPosts
+        from shoal.client.small_post import PostPool
 
-        if url.startswith(("http://", "https://")) and "".join([url, *self._headers.values()]).isprintable():
-            return SmallPosts(connector, url, self._headers, self._tls, connect_ms)
-        return None
+        connector, text = self._open().connector, "".join([url, *self._headers.values()])
+        if connector is not None and url.startswith(("http://", "https://")) and text.isprintable():
+            self._posts[url] = PostPool(connector, url, self._headers, tls=self._tls)
+        return self._posts.get(url)
+
+    async def _post(self, pool: PostPool, outgoing: Outgoing, connect_ms: int, sending: Sending) -> Reply:
+        if sending.post is None:
+            self._open()  # raises if this exchange is closed or inherited
+            sending.post = pool.send_if_idle(outgoing) or await pool.connect_and_send(outgoing, connect_ms)
+            sending.connected = True
+        post = sending.post
+        try:
+            while (outcome := post.outcome) is None:
+                await post.wait(None)
+        finally:
+            sending.release()
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     async def _request(
         self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending

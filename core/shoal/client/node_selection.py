@@ -53,6 +53,11 @@ class NodePool:
         - A node that is not in `tried`.
         - The leader, if `leader_first` is set.
         """
+        if leader_first and not tried and not busy and self._leader_id is not None:
+            for index, node in enumerate(self._nodes):  # the usual case of a write, without building lists
+                if node.node_id == self._leader_id and node.avoid_until_ms <= now_ms:
+                    self._turn = (index + 1) % len(self._nodes)
+                    return node
         rotated = self._nodes[self._turn :] + self._nodes[: self._turn]
         rotated = [node for node in rotated if node not in busy] or rotated
         available = [node for node in rotated if node.avoid_until_ms <= now_ms]

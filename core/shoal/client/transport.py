@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -115,25 +115,43 @@ class HttpTransport:
 
     async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Reply:
         """Like `call`, for a call that began at `began_ms`. `first` is its attempt that has failed or is overdue."""
-        attempts = _Attempts(
+        outgoing = self._outgoing(request)
+        if request.wait_ms:  # `CALLS_AT_ONCE` does not limit long polls: a consumer has only one
+            return await self._attempts(request, outgoing, began_ms).run()
+        if not self._slots.locked():
+            await self._slots.acquire()  # this does not wait, so it needs no timer
+        elif reply := await self._wait_for_slot(request.effect, began_ms, first):
+            return reply
+        sending = Sending()
+        try:
+            if first is not None:
+                return await self._attempts(request, outgoing, began_ms).resume(first)
+            if request.effect is not Effect.KEYED:
+                return await self._attempts(request, outgoing, began_ms).run()
+            # Most writes succeed at once, so their first attempt begins without a task and without retry state.
+            now_ms, options = self.options.clock.monotonic_ms(), self.options
+            node = self.nodes.pick(now_ms, leader_first=True)
+            timeout_ms = max(1, began_ms + options.timeout_ms - now_ms)
+            reply = await self._exchange.try_post(
+                node.url, outgoing, min(options.attempt_ms, timeout_ms), sending
+            )
+            if reply is None:
+                return await self._attempts(request, outgoing, began_ms).take_over(node, timeout_ms, sending)
+            return self._accept(node, outgoing, reply)
+        finally:
+            sending.release()
+            self._slots.release()
+
+    def _attempts(self, request: Request, outgoing: Outgoing, began_ms: int) -> _Attempts:
+        return _Attempts(
             self.nodes,
             self.options,
-            partial(self._send, self._outgoing(request)),
+            partial(self._send, outgoing),
             self.members.refresh_soon,
             lambda: self._exchange.closed,
             request,
             began_ms,
         )
-        if request.wait_ms:
-            return await attempts.run()  # `CALLS_AT_ONCE` does not limit long polls: a consumer has only one
-        if not self._slots.locked():
-            await self._slots.acquire()  # this does not wait, so it needs no timer
-        elif reply := await self._wait_for_slot(request.effect, began_ms, first):
-            return reply
-        try:
-            return await (attempts.run() if first is None else attempts.resume(first))
-        finally:
-            self._slots.release()
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Reply:
         """Make one attempt, which does not count towards `CALLS_AT_ONCE`. Raises ShoalError."""
@@ -229,6 +247,9 @@ class HttpTransport:
         except ShoalError:
             self.nodes.responded(node)
             raise
+        return self._accept(node, outgoing, reply)
+
+    def _accept(self, node: Endpoint, outgoing: Outgoing, reply: Reply) -> Reply:
         self._record_response(node, reply.headers)
         if not self.history and outgoing.path.startswith(self._path):
             self.history = reply.headers.get(HISTORY, "")
@@ -257,36 +278,6 @@ class _Attempt(NamedTuple):
     sending: Sending
 
 
-class _InCaller(asyncio.Future[Reply]):
-    """An attempt that runs in the caller's task, which saves a task for the many calls that need only one attempt."""
-
-    def __init__(self, caller: asyncio.Task[Any]) -> None:
-        super().__init__(loop=caller.get_loop())
-        self._caller = caller
-        self._interrupted = False
-
-    async def run(self, sent: Awaitable[Reply]) -> Reply | None:
-        """Return the response, or None if the attempt failed or was cancelled. This future then holds the outcome."""
-        try:
-            return await sent
-        except ShoalError as error:
-            self.set_exception(error)
-        except asyncio.CancelledError:
-            if not self._interrupted or self._caller.cancelling() > 1:
-                raise  # The application has cancelled the caller.
-        finally:
-            if self._interrupted:
-                self._caller.uncancel()
-            super().cancel()
-        return None
-
-    def cancel(self, msg: Any = None) -> bool:
-        """Interrupt the attempt at once, so that it sends nothing after the call's outcome has been decided."""
-        if not self.done() and not self._interrupted:
-            self._interrupted = self._caller.cancel(msg)
-        return not self.done()
-
-
 class _Attempts:
     """Runs the attempts of one call, and returns the first successful response.
 
@@ -298,7 +289,7 @@ class _Attempts:
         self,
         nodes: NodePool,
         options: Options,
-        send: Callable[[Endpoint, int, Sending], Coroutine[Any, Any, Reply]],
+        send: Callable[[Endpoint, int, Sending], Awaitable[Reply]],
         on_failure: Callable[[], None],
         closed: Callable[[], bool],
         request: Request,
@@ -321,53 +312,32 @@ class _Attempts:
         self._failures = 0
         self._tried: set[Endpoint] = set()
         self._open: dict[asyncio.Future[Reply], _Attempt] = {}
-        self._hedging: asyncio.Task[Reply] | None = None
         self._unknown = False
         self._returned_error: ShoalError | None = None
 
     async def run(self) -> Reply:
         """Returns the response. Raises ShoalError, with an outcome that takes all attempts into account."""
-        caller = asyncio.current_task()
-        if caller is None or caller.cancelling():
-            # Before Python 3.11.3, a timeout in a task that was cancelled earlier raises CancelledError.
-            self._start()
-            return await self._continue()
-        first = _InCaller(caller)
-        self._open[first], sent = self._next_attempt()
-        delay_s = self._hedge_after_s()
-        timer = None if delay_s is None else caller.get_loop().call_later(delay_s, self._hedge)
-        try:
-            try:
-                reply = await first.run(sent)
-            finally:
-                if timer is not None:
-                    timer.cancel()
-            return reply or await (self._hedging or self._continue())
-        finally:
-            if self._hedging is not None:
-                await _cancel([self._hedging, *self._open])
+        self._start()
+        return await self._continue()
+
+    async def take_over(self, node: Endpoint, timeout_ms: int, sending: Sending) -> Reply:
+        """Like `run`, for a first attempt at `node` that `HttpExchange.try_post` may have begun."""
+        self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
+        return await self._continue(overdue=self._options.attempt_ms <= sending.waited_ms < timeout_ms)
 
     async def resume(self, first: Attempt) -> Reply:
         """Like `run`, after a first attempt that has failed or is overdue."""
         sending = Sending()
         sending.connected = True  # this is not known, so assume that the node has the request
-        self._open[first.reply] = _Attempt(first.node, sending)
-        self._tried.add(first.node)
-        self._attempt_count += 1
-        if not first.reply.done() and self._hedge_after_s() is not None:
-            self._mark_unresponsive()
-            self._start()
-        return await self._continue()
+        self._add(first.reply, first.node, sending)
+        return await self._continue(overdue=not first.reply.done())
 
-    def _hedge(self) -> None:
-        """Continue the call in a new task, because the caller's task still waits for the first attempt."""
-        self._mark_unresponsive()
-        self._start()
-        self._hedging = asyncio.create_task(self._continue())
-
-    async def _continue(self) -> Reply:
+    async def _continue(self, *, overdue: bool = False) -> Reply:
         """Wait for the attempts in flight and start further ones, until the call succeeds or fails."""
         try:
+            if overdue and self._hedge_after_s() is not None:
+                self._mark_unresponsive()
+                self._start()
             while True:
                 ended = await self._wait_for_attempt()
                 if ended is None:
@@ -381,10 +351,6 @@ class _Attempts:
             await _cancel(self._open)
 
     def _start(self) -> None:
-        attempt, sent = self._next_attempt()
-        self._open[asyncio.create_task(sent)] = attempt
-
-    def _next_attempt(self) -> tuple[_Attempt, Coroutine[Any, Any, Reply]]:
         self._began_ms = now_ms = self._options.clock.monotonic_ms()
         busy = [each.node for each in self._open.values()]
         node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
@@ -392,10 +358,13 @@ class _Attempts:
         if self._effect is Effect.ONCE:
             # This request must not go to two nodes at once, so split the timeout among the nodes in case one hangs.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
+        sending = Sending()
+        self._add(asyncio.ensure_future(self._send(node, timeout_ms + self._wait_ms, sending)), node, sending)
+
+    def _add(self, reply: asyncio.Future[Reply], node: Endpoint, sending: Sending) -> None:
         self._tried.add(node)
         self._attempt_count += 1
-        sending = Sending()
-        return _Attempt(node, sending), self._send(node, timeout_ms + self._wait_ms, sending)
+        self._open[reply] = _Attempt(node, sending)
 
     def _hedge_after_s(self) -> float | None:
         """Return how long to wait before another node is tried too, or None if no other node may be tried."""
