@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from shoal.base import futures
 from shoal.client import wire
 from shoal.client.http_request import Reply
 from shoal.client.node_selection import Endpoint
@@ -65,15 +66,14 @@ class _Append:
         """Deliver the response."""
         if not self.first.done():
             self.first.set_result(reply)
-        elif self.late is not None and not self.late.done():
-            self.late.set_result(reply)
+        elif self.late is not None:
+            futures.resolve(self.late, reply)
 
     def fail(self, node: Endpoint, error: Exception) -> None:
         """Deliver the error of the attempt."""
         self.hand_over(node)
-        if self.late is not None and not self.late.done():
-            self.late.set_exception(error)
-            self.late.exception()  # otherwise asyncio logs the error if the caller is cancelled before it resumes
+        if self.late is not None:
+            futures.fail(self.late, error)
 
 
 class SharedAppends:
@@ -223,8 +223,7 @@ class _SharedRequest:
             if type(error) is not InvalidRequest:
                 self._on_refusal()
             for append in self._appends:
-                if not append.first.done():
-                    append.first.set_result(None)
+                futures.resolve(append.first, None)
             error = Unavailable(f"the node refused a request with several appends: {error.detail}")
         for append in self._appends:
             append.fail(self._node, _copy(error))

@@ -10,6 +10,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from shoal.base import futures
 from shoal.errors import BodyTooLarge, ShoalError
 from shoal.http.formats import responses
 from shoal.http.protocol import bodies, negotiation, preconditions, problems
@@ -101,7 +102,7 @@ def _start(call: Call, store: LocalStore, sent: SentAppend) -> asyncio.Future[Ap
         )
     except ShoalError as error:
         refused: asyncio.Future[AppendedMany] = asyncio.Future()
-        refused.set_exception(error)
+        futures.fail(refused, error)
         return refused
 
 
