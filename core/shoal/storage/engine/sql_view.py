@@ -51,8 +51,8 @@ def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
     found = ReadSet()
     for stream_id in need.heads:
         found.heads[stream_id] = queries.head(connection, stream_id)
-    for stream_id, event_ids in need.ids.items():
-        for event_id, stored in queries.stored_ids(connection, stream_id, event_ids).items():
+    for stream_id in queries.streams_that_may_have(connection, need.ids):
+        for event_id, stored in queries.stored_ids(connection, stream_id, need.ids[stream_id]).items():
             found.ids[stream_id, event_id] = stored
     for document_id in need.revisions:
         found.revisions[document_id] = _revision(connection, document_id)

@@ -54,10 +54,7 @@ from shoal.storage.tables.subscriptions_db import SubscriptionsDb
 from shoal.storage.tables.time_index import add_blocks, lacks_blocks
 from shoal.types import ArchivingPolicy
 
-_EVENT_COLUMNS = (
-    "position, stream, version, type, event_id, own_id, epoch_us, reading_us, data, content_type, metadata, "
-    "metadata_type, tags, chain"
-)
+_OPTIONAL_COLUMNS = ("content_type", "metadata", "metadata_type", "tags", "occurred_us")
 _BATCHES = (128, 64, 32, 16, 8, 4, 2, 1)
 """The row counts of the prepared INSERT statements. Powers of two cover any count with few statements."""
 _STATE = ("position", "epoch_us", "deleted_ids", "policies")
@@ -241,73 +238,71 @@ class StoreDb:
         for change in changes:
             if change.freed:
                 self._free(change.freed)
-        appended = [row for change in changes for row in change.rows]
-        rows = self._with_chain(changes, appended)
-        columns = _EVENT_COLUMNS
-        # No event has its own time at feature level 1, whose files lack the column.
-        if any(row[OCCURRED_US] is not None for row in appended):
-            columns += ", occurred_us"
-            rows = [(*values, row[OCCURRED_US]) for values, row in zip(rows, appended, strict=True)]
+        rows = [*flatten.from_iterable(change.rows for change in changes)]
+        columns = self._columns(changes, rows)
+        names, width = ", ".join(columns), len(columns)
+        values: list[Any] = [None] * (width * len(rows))
+        for place, column in enumerate(columns.values()):
+            values[place::width] = column
         start = 0
-        execute = self.db.connection.execute
         for size in _BATCHES:
-            while len(rows) - start >= size:
-                execute(
-                    _insert_events(columns, size), tuple(flatten.from_iterable(rows[start : start + size]))
-                )
-                start += size
-        self._index_tags(appended)
-        index_rows(self.db.connection, appended)
-        for row in appended:
-            place = self._streams[row[STREAM_ID]][0], row[VERSION] // BLOCK
-            self._sizes[place] = self._sizes.get(place, 0) + row_bytes(row) + EVENT_ROW_BYTES
+            while len(values) - start >= size * width:
+                self.db.connection.execute(_insert_events(names, size), values[start : start + size * width])
+                start += size * width
+        if "tags" in columns:
+            self._index_tags(rows)
+        if "metadata" in columns:
+            index_rows(self.db.connection, rows)
         self.rows_inserted += len(rows)
 
-    def _with_chain(self, changes: list[RowsAppended], rows: list[Row]) -> list[tuple[Any, ...]]:
-        """Convert `rows` to rows of the event table: replace names by their numeric ids, and add hash chain values.
+    def _columns(self, changes: list[RowsAppended], rows: list[Row]) -> dict[str, Sequence[Any]]:
+        """Convert `rows` to columns of the event table, with numeric ids for names, and update the type counts.
 
-        The result is built column by column, which is much faster than row by row.
+        Working column by column is much faster than row by row.
         """
-        heads = dict(head for change in changes for head in change.heads)
-        known = {stream_id: self._stream(stream_id, head) for stream_id, head in heads.items()}
-        numbers = {stream_id: number for stream_id, (number, _) in known.items()}
-        chains = {stream_id: chain for stream_id, (_, chain) in known.items()}
-        links: list[bytes] = []
-        own: list[bool] = []
-        readings: list[int | None] = []
-        for change in changes:
-            reading = change.reading_us
-            own += change.own
-            for row, own_id in zip(change.rows, change.own):  # noqa: B905 - equal lengths; `strict` is slow
-                stream_id = row[STREAM_ID]
-                chain = chains[stream_id] = link(
-                    chains[stream_id], row[:CLOCK_US], own_id, reading, row[OCCURRED_US]
-                )
-                links.append(chain)
-                readings.append(None if reading == row[EPOCH_US] else reading)
-        names, versions, positions, ids, types, epochs, *payloads, tags, _, _ = zip(*rows, strict=True)
+        _, versions, positions, ids, types, epochs, data, *optional, _, occurred = zip(*rows, strict=True)
+        streams, readings, links = self._extend_streams(changes)
         kinds = {name: self._type(name) for name in dict.fromkeys(types)}
         for name, count in Counter(types).items():
             self._type_counts[kinds[name]] = self._type_counts.get(kinds[name], 0) + count
-        for stream_id, head in heads.items():
-            self._streams[stream_id] = (numbers[stream_id], chains[stream_id])
-            self._moved[stream_id] = head
-        return list(
-            zip(
-                positions,
-                map(numbers.__getitem__, names),
-                versions,
-                map(kinds.__getitem__, types),
-                ids,
-                own,
-                epochs,
-                readings,
-                *payloads,
-                tags,
-                links,
-                strict=True,
-            )
-        )
+        columns: dict[str, Sequence[Any]] = {
+            "position": positions,
+            "stream": streams,
+            "version": versions,
+            "type": [*map(kinds.__getitem__, types)],
+            "event_id": ids,
+            "own_id": [*flatten.from_iterable(change.own for change in changes)],
+            "epoch_us": epochs,
+            "reading_us": readings,
+            "data": data,
+            "chain": links,
+        }
+        # Leave out the columns that have only NULL. This saves time, and files of feature level 1 lack `occurred_us`.
+        others = zip(_OPTIONAL_COLUMNS, (*optional, occurred), strict=True)
+        return columns | {name: column for name, column in others if column.count(None) < len(rows)}
+
+    def _extend_streams(self, changes: list[RowsAppended]) -> tuple[list[int], list[int | None], list[bytes]]:
+        """Advance the streams' heads, hash chains and sizes. Return each row's stream, `reading_us` and chain value."""
+        heads = dict(flatten.from_iterable(change.heads for change in changes))
+        known = {stream_id: self._stream(stream_id, head) for stream_id, head in heads.items()}
+        sizes = self._sizes
+        numbers: list[int] = []
+        readings: list[int | None] = []
+        links: list[bytes] = []
+        for change in changes:
+            reading = change.reading_us
+            for row, own_id in zip(change.rows, change.own):  # noqa: B905 - equal lengths; `strict` is slow
+                number, chain = known[row[STREAM_ID]]
+                chain = link(chain, row[:CLOCK_US], own_id, reading, row[OCCURRED_US])
+                known[row[STREAM_ID]] = number, chain
+                numbers.append(number)
+                readings.append(None if reading == row[EPOCH_US] else reading)
+                links.append(chain)
+                place = number, row[VERSION] // BLOCK
+                sizes[place] = sizes.get(place, 0) + row_bytes(row) + EVENT_ROW_BYTES
+        self._streams |= known
+        self._moved |= heads
+        return numbers, readings, links
 
     def _index_tags(self, rows: Sequence[Row]) -> None:
         pairs: list[tuple[int, int]] = []

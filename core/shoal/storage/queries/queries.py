@@ -116,6 +116,28 @@ def stored_ids(
     return found
 
 
+def streams_that_may_have(
+    connection: apsw.Connection, event_ids: Mapping[str, Sequence[bytes | str]]
+) -> set[str]:
+    """Return the streams in which `stored_ids` may find one of the ids that `event_ids` lists for them.
+
+    Most ids are new. One statement shows that for many streams, and each statement makes the thread wait for the GIL.
+    """
+    values = [value for name, ids in event_ids.items() for event_id in ids for value in (name, event_id)]
+    found: set[str] = set()
+    for start in range(0, len(values), 2 * IDS_AT_ONCE):
+        some = values[start : start + 2 * IDS_AT_ONCE]
+        size = 1 << (len(some) - 1).bit_length()
+        rows = connection.execute(
+            f"SELECT DISTINCT s.name FROM (VALUES {','.join(['(?,?)'] * (size // 2))}) v "  # noqa: S608 - placeholders
+            "CROSS JOIN stream s ON s.name = v.column1 WHERE s.visible_from > 0 OR EXISTS "
+            "(SELECT 1 FROM event e INDEXED BY event_by_id WHERE e.event_id = v.column2 AND e.stream = s.id)",
+            (*some, *[None] * (size - len(some))),
+        )
+        found.update(name for (name,) in rows)
+    return found
+
+
 def stream_rows(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds
 ) -> list[Row]:

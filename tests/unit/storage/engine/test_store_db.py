@@ -17,10 +17,11 @@ from shoal.model.machine.machine import (
     StreamDeleted,
 )
 from shoal.model.time.event_time import FIRST_US, LAST_US, happened_us
+from shoal.storage.engine.sql_view import fetch_one
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
 from shoal.storage.tables.verify_store import StoreVerifier, Verification
-from shoal.store.common.ports import Bounds
+from shoal.store.common.ports import Bounds, Need
 
 
 def appended(
@@ -321,3 +322,22 @@ def test_a_modified_meta_table_is_detected_as_corruption(tmp_path):
     store.close()
     with pytest.raises(DatabaseCorrupt, match="meta table"):
         StoreDb(tmp_path / "main-1.db", cache_bytes=1 << 20)
+
+
+def test_new_ids_of_many_streams_are_looked_up_with_one_statement(store):
+    store.apply([appended(f"s{n}", 0, n + 1, 1) for n in range(64)], StoreState(64, 1_000))
+    connection, statements = store.connection, []
+    connection.exec_trace = lambda _cursor, sql, _bindings: statements.append(sql) or True
+    # Each id is stored, but in another stream.
+    need = Need("main", ids={f"s{n}": [f"s{n + 1}-0"] for n in range(63)})
+    assert fetch_one(connection, need).ids == {}
+    assert len(statements) == 1
+
+
+@pytest.mark.parametrize("before", [0, 2, queries.IDS_AT_ONCE - 1, queries.IDS_AT_ONCE, 300])
+def test_a_stored_id_is_found_among_any_number_of_new_ids(store, before):
+    store.apply([appended("a", 0, 1, 1), appended("b", 0, 2, 2)], StoreState(3, 1_000))
+    need = Need("main", ids={"a": [b"%016d" % n for n in range(before)], "b": ["b-1"], "c": ["b-1"]})
+    assert {key: each.position for key, each in fetch_one(store.connection, need).ids.items()} == {
+        ("b", "b-1"): 3
+    }
