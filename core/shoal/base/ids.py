@@ -46,7 +46,7 @@ class EventIds:
     def take(self, count: int) -> list[bytes]:
         """The next `count` ids, ascending, 16 bytes each."""
         tick = (self._now_ms() & _MS) << _COUNTER_BITS
-        tick = max(tick, self._next_tick)
+        tick = tick if tick > self._next_tick else self._next_tick  # noqa: FURB136 - `max` is slow
         self._next_tick = tick + count
         tails = self._tails
         while len(tails) < count:

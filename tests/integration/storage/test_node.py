@@ -405,7 +405,7 @@ async def test_a_store_recreated_before_its_first_file_existed_reads_its_own_fil
         for version in range(-1, 2):
             await store.streams.append("s", version, events(1))
         await commit(node)
-        node.sequencer.decider.stores["x"]._heads.clear()  # Simulate eviction from the cache.
+        node.sequencer.decider.stores["x"].heads.clear()  # Simulate eviction from the cache.
         assert len(await store.streams.read("s")) == 3
         assert await store.streams.get_version("s") == 2
         with pytest.raises(WrongExpectedVersion):

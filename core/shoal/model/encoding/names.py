@@ -33,7 +33,7 @@ def check_writable_stream_id(value: Any, limits: Limits, pointer: str = "stream_
 
 def check_event_type(value: Any, limits: Limits, pointer: str = "event_type") -> None:
     """Accept 1 to 256 bytes without NUL."""
-    if not _is_ascii_name(value, limits.event_type_bytes):
+    if not is_ascii_name(value, limits.event_type_bytes):
         check_text(value, limits.event_type_bytes, pointer)
 
 
@@ -53,13 +53,13 @@ def check_tags(value: Any, limits: Limits, pointer: str = "tags") -> None:
         )
     for index, tag in enumerate(value):
         # A quick check first, so that valid tags need no error pointer.
-        if not _is_ascii_name(tag, limits.tag_bytes):
+        if not is_ascii_name(tag, limits.tag_bytes):
             check_text(tag, limits.tag_bytes, f"{pointer}/{index}")
 
 
 def check_text(value: Any, max_bytes: int, pointer: str) -> None:
     """Accept a str of 1 to `max_bytes` bytes of UTF-8 without NUL."""
-    if _is_ascii_name(value, max_bytes):
+    if is_ascii_name(value, max_bytes):
         return
     if type(value) is not str:
         raise InvalidRequest(f"{pointer} must be a str, not {type(value).__name__}", pointer=pointer)
@@ -74,7 +74,8 @@ def check_text(value: Any, max_bytes: int, pointer: str) -> None:
         raise InvalidRequest(f"{pointer} must not contain a NUL character", pointer=pointer)
 
 
-def _is_ascii_name(value: Any, max_bytes: int) -> bool:
+def is_ascii_name(value: Any, max_bytes: int) -> bool:
+    """Whether `value` is a valid name in ASCII. This is quicker than `check_text`, which accepts other names too."""
     return type(value) is str and value.isascii() and 0 < len(value) <= max_bytes and "\0" not in value
 
 

@@ -78,25 +78,25 @@ def plain_number(written: Decimal) -> float | Decimal:
     return int(written) if exponent >= 0 else Decimal((sign, digits[:kept], exponent))
 
 
-def encode_flat(values: list[Any]) -> list[bytes] | None:
-    """Encode dicts of scalars as JSON, three times as fast as `encode_value`. Return None for any other input."""
-    if not (
-        _DICT.issuperset(map(type, values))
-        and _FLAT.issuperset(map(type, flatten(map(_members, values))))
-        and _TEXT.issuperset(map(type, flatten(values)))
-    ):
+def encode_flat(values: list[Any], max_bytes: int) -> list[bytes] | None:
+    """Encode dicts of scalars as JSON, faster than `encode_value`. Return None for other or larger values."""
+    if len(values) == 1 and type(values[0]) is dict:
+        keys, members = values[0], values[0].values()
+    elif _DICT.issuperset(map(type, values)):
+        keys, members = flatten(values), [*flatten(map(_members, values))]
+    else:
+        return None
+    if not (_FLAT.issuperset(map(type, members)) and _TEXT.issuperset(map(type, keys))):
         return None
     try:
         lines = _encode_lines(values)
     except ValueError:  # a lone surrogate or an int that is too long; `encode_value` reports which
         return None
-    if _null(lines) and not _all_finite(flatten(map(_members, values))):
-        return None
-    if len(lines) > MAX_DIGITS and _unreadable(lines):
+    if (_null(lines) and not _all_finite(members)) or (len(lines) > MAX_DIGITS and _unreadable(lines)):
         return None
     encoded = lines.split(b"\n")  # safe, because JSON escapes line breaks inside strings
     encoded.pop()
-    return encoded
+    return None if len(lines) > max_bytes and max(map(len, encoded)) > max_bytes else encoded
 
 
 def _all_finite(members: Iterable[Any]) -> bool:

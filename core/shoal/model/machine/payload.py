@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from itertools import repeat
+from operator import attrgetter
+from typing import Any
 
 from shoal.base.ids import EventIds, pack
 from shoal.errors import BodyTooLarge, InvalidRequest
@@ -20,6 +22,7 @@ from shoal.model.encoding.names import (
     check_stream_id,
     check_tags,
     check_writable_stream_id,
+    is_ascii_name,
 )
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.encoding.values import (
@@ -59,6 +62,7 @@ _QUOTED = r'"[^"\\\x00-\x1f\x7f-\U0010ffff]*"'
 _PARAMETER = rf"[ \t]*;[ \t]*{_RESTRICTED_NAME}=(?:{_RESTRICTED_NAME}|{_QUOTED})"
 _MEDIA_TYPE = re.compile(rf"({_RESTRICTED_NAME}/{_RESTRICTED_NAME})(?:{_PARAMETER})*")
 _MEDIA_TYPE_LENGTH = 255
+_type_of = attrgetter("event_type")
 
 
 def prepare(event: NewEventLike, limits: Limits, event_id: bytes) -> ProposedEvent:
@@ -98,10 +102,9 @@ def prepare_all(
             f"the append has {len(events)} events, but at most {limits.events_per_append} are allowed",
             pointer=pointer,
         )
-    if len(events) > 1:
-        alike = _prepare_alike(events, limits, ids)
-        if alike is not None:
-            return alike
+    alike = _prepare_alike(events, limits, ids)
+    if alike is not None:
+        return alike
     prepared: list[ProposedEvent] = []
     own_ids = False
     try:
@@ -138,7 +141,9 @@ def _from_fields(event: Any) -> NewEvent:
 def _prepare_alike(
     events: Sequence[NewEventLike], limits: Limits, ids: EventIds
 ) -> list[ProposedEvent] | None:
-    """A fast path for the usual batch, whose events have only a type and flat dict data. Return None for others."""
+    """A fast path for the usual events, which have only a type and flat dict data. Return None for others."""
+    values: list[Any] = []
+    checked_type: object = values  # the type checked last; the initial value matches no event type
     for event in events:
         if (
             type(event) is not NewEvent
@@ -149,23 +154,18 @@ def _prepare_alike(
             or event.occurred_at is not None
         ):
             return None
-    plain = cast("Sequence[NewEvent]", events)
-    encoded = encode_flat([event.data for event in plain])
-    if encoded is None or max(map(len, encoded), default=0) > limits.event_bytes:
+        if event.event_type is not checked_type:
+            if not is_ascii_name(event.event_type, limits.event_type_bytes):
+                return None
+            checked_type = event.event_type
+        values.append(event.data)
+    encoded = encode_flat(values, limits.event_bytes)
+    if encoded is None:
         return None
-    checked_type: object = encoded  # the type checked last; the initial value matches no event type
-    try:
-        for event in plain:
-            if event.event_type is not checked_type:
-                check_event_type(event.event_type, limits)
-                checked_type = event.event_type
-    except InvalidRequest:
-        return None  # `prepare` will report the invalid event
-    new_ids = ids.take(len(events))
-    return [
-        ProposedEvent(new_id, False, event.event_type, data)  # noqa: FBT003
-        for new_id, event, data in zip(new_ids, plain, encoded)  # noqa: B905 - equal lengths; `strict` is slow
-    ]
+    plain: Sequence[Any] = events
+    if len(plain) == 1:
+        return [ProposedEvent(ids.take(1)[0], False, plain[0].event_type, encoded[0])]  # noqa: FBT003
+    return [*map(ProposedEvent, ids.take(len(plain)), repeat(False), map(_type_of, plain), encoded)]  # noqa: FBT003
 
 
 def propose(

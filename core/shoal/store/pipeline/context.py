@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Protocol, TypeVar, get_args
 
-from shoal.accel.hash import partition_hash
+from shoal.accel.hash import xxh3_64
 from shoal.base.ids import EventIds
 from shoal.base.processes import not_ours, own
 from shoal.errors import InvalidRequest, NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
@@ -154,9 +154,10 @@ class StoreContext:
 
         Raises the errors of `Sequencer.submit` and `require_leader`.
         """
-        self._require_open()
+        if self._closed:
+            raise self.closed_error()
         self.leadership.require_leader()
-        lane = partition_hash(stream_id.encode(), self._partitions)
+        lane = xxh3_64(stream_id.encode()) % self._partitions
         return self.sequencer.submit(
             command, size, lane=lane, lane_limit=self._queue_limit, timeout_ms=self.timeout_ms
         )

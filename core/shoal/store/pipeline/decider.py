@@ -7,12 +7,14 @@ read from the database for the entry (the *read set*).
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import groupby
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
-from shoal.base.futures import fail, resolve
+from shoal.base.futures import fail
 from shoal.errors import NotFound, ShoalError
 from shoal.model.machine.commands import (
     Append,
@@ -32,6 +34,7 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.feature_levels import FIRST_LEVEL, understood
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, StoreState, decide
+from shoal.model.machine.plain_appends import decide_plain
 from shoal.model.machine.stored_ids import StoredId
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.time.event_time import happened_us
@@ -41,13 +44,14 @@ from shoal.store.common.ports import Applier, ApplyEntry, Need, Proposed, ReadSe
 from shoal.store.pipeline.lanes import Checked, Pending
 from shoal.store.pipeline.state_digest import check
 from shoal.store.state.memory import StoreMemory
-from shoal.types import Query
+from shoal.types import Appended, AppendedMany, Query
 
 HELD_COMMANDS = 512
 HELD_BYTES = 256 * 1024
 EMPTY_ENTRY_BYTES = 128
 
 _CATALOGUE = (CreateStore, DropStore, ChangeTokens)
+_store_of = attrgetter("store")
 
 Response = tuple[asyncio.Future[Any], Any]
 
@@ -98,40 +102,46 @@ def committed_entry(
 class _View:
     """The state of a store as the next command sees it: memory first, then the data read from the database."""
 
-    __slots__ = ("_fetched", "_memory", "checked")
+    __slots__ = ("_fetched", "changes", "checked", "memory")
 
     def __init__(self, memory: StoreMemory, fetched: ReadSet) -> None:
-        self._memory = memory
+        self.memory = memory
         self._fetched = fetched
         self.checked: Checked | None = None
         """The result of searching the database for events that match the current command's condition."""
+        self.changes: list[Change] = []
+        """What the entry has changed so far."""
+
+    def apply(self, index: int, change: Change) -> None:
+        self.memory.apply(index, change)
+        self.changes.append(change)
 
     def head(self, stream_id: str) -> Head | None:
         try:
-            return self._memory.head(stream_id)
+            return self.memory.heads[stream_id]
         except KeyError:
             head = self._fetched.heads[stream_id]
-            self._memory.learn(stream_id, head)
+            self.memory.learn(stream_id, head)
             return head
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
-        return self._memory.stored_id(stream_id, event_id) or self._fetched.ids.get((stream_id, event_id))
+        return self.memory.stored_id(stream_id, event_id) or self._fetched.ids.get((stream_id, event_id))
 
     def first_match(self, query: Query, after: int) -> int | None:
         hit = None if self.checked is None else self.checked.hit
         if hit is None:
-            return self._memory.first_match(query, after)
+            return self.memory.first_match(query, after)
         return None if hit.stream_id is None else hit.position
 
     def removed_match(self, query: Query, after: int) -> int | None:
         hit = None if self.checked is None else self.checked.hit
-        return self._memory.removed_match(query, after) if hit is None else hit.position
+        return self.memory.removed_match(query, after) if hit is None else hit.position
 
     def subscription(self, name: str) -> SubscriptionState | None:
-        return self._memory.subscriptions.get(name)
+        return self.memory.subscriptions.get(name)
 
     def revision(self, document_id: str) -> int:
-        return self._memory.revisions.get(document_id) or self._fetched.revisions[document_id]
+        return self.memory.revisions.get(document_id) or self._fetched.revisions[document_id]
 
 
 class Decider:
@@ -186,19 +196,9 @@ class Decider:
     def needs(self, commands: Sequence[Command]) -> list[Need]:
         """Return what must be read from the database before these commands can be evaluated."""
         needs: dict[str, Need] = {}
-        for command in commands:
-            memory = self.stores.get(command.store)
-            if memory is None:
-                continue
-            need = needs.get(command.store)
-            if need is None:
-                need = needs[command.store] = Need(command.store)
-            if isinstance(command, Append):
-                _need_of_append(need, memory, command)
-            elif isinstance(command, DeleteStream | CutStream | SaveSnapshot) and not memory.knows(
-                command.stream_id
-            ):
-                need.heads.add(command.stream_id)
+        for store, some in groupby(commands, _store_of):
+            if store in self.stores:
+                _add_needs(needs.setdefault(store, Need(store)), self.stores[store], some)
         return [need for need in needs.values() if need]
 
     # -- deciding --------------------------------------------------------------------------------
@@ -212,21 +212,28 @@ class Decider:
             if not own:
                 check(proposal.digest, self.stores)
             self.digested_index = proposed.index
-        changes: dict[str, list[Change]] = {}
         catalog: list[CatalogCommand] = []
         views: dict[str, _View] = {}
         responses: list[Response] = []
-        for command, future, checked in zip(proposal.commands, entry.futures, entry.checked, strict=True):
+        place = 0
+        while place < len(proposal.commands):
+            command = proposal.commands[place]
+            result: Any = proposed.index
             if isinstance(command, _CATALOGUE):
                 self._decide_catalog(command, proposed.index)
                 catalog.append(command)
-                result: Any = proposed.index
+            elif (view := self._view(command.store, views, fetched)) is None:
+                result = NotFound(f"store {command.store!r} does not exist", store=command.store)
+            elif count := _decide_plain(view, entry, place, proposed.index, responses):
+                place += count
+                continue
             else:
-                result = self._decide_command(
-                    command, checked, proposal, views, fetched, proposed.index, changes
-                )
-            if future is not None:
+                view.checked = entry.checked[place]
+                result = self._decide_command(view, command, proposal, proposed.index)
+            if (future := entry.futures[place]) is not None:
                 responses.append((future, result))
+            place += 1
+        changes = {name: view.changes for name, view in views.items() if view.changes}
         if entry.configuration is not None:
             self.level = understood(feature_level_of(entry.configuration))
         self.applied_index, self.applied_term = proposed.index, proposed.term
@@ -244,38 +251,24 @@ class Decider:
         for name in changes:
             self.listeners[name]()
 
-    def _decide_command(
-        self,
-        command: Any,
-        checked: Checked | None,
-        proposal: Proposal,
-        views: dict[str, _View],
-        fetched: Mapping[str, ReadSet],
-        index: int,
-        changes: dict[str, list[Change]],
-    ) -> Any:
-        store = command.store
-        memory = self.stores.get(store)
-        if memory is None:
-            return NotFound(f"store {store!r} does not exist", store=store)
-        view = views.get(store)
-        if view is None:
-            view = views[store] = _View(memory, fetched.get(store) or ReadSet())
-        view.checked = checked
+    def _view(self, store: str, views: dict[str, _View], fetched: Mapping[str, ReadSet]) -> _View | None:
+        """Return the entry's view of a store, or None if the store does not exist."""
+        if store not in self.stores:
+            return None
+        if store not in views:
+            views[store] = _View(self.stores[store], fetched.get(store) or ReadSet())
+        return views[store]
+
+    def _decide_command(self, view: _View, command: Any, proposal: Proposal, index: int) -> Any:
         try:
             decision = decide(
-                memory.state, view, command, proposal.clock_us, proposal.reading_us, level=self.level
+                view.memory.state, view, command, proposal.clock_us, proposal.reading_us, level=self.level
             )
         except ShoalError as error:
             self.counters.conflicts += 1
             return error
-        change = decision.change
-        if change is not None:
-            memory.apply(index, change)
-            if store in changes:
-                changes[store].append(change)
-            else:
-                changes[store] = [change]
+        if decision.change is not None:
+            view.apply(index, decision.change)
         return decision.result
 
     def _decide_catalog(self, command: CatalogCommand, index: int) -> None:
@@ -323,26 +316,43 @@ class Decider:
             self._held_commands = self._held_bytes = 0
 
 
+def _decide_plain(view: _View, entry: Decidable, start: int, index: int, responses: list[Response]) -> int:
+    """Decide the plain appends that begin at command `start`, and return how many there are."""
+    change, placed = decide_plain(view.memory.state, view, entry.proposal, start)
+    if placed:
+        view.apply(index, change)
+    for place, (stream_id, first, version, position) in enumerate(placed, start):
+        if (future := entry.futures[place]) is not None:
+            appended = Appended(stream_id, first, version, position, False)  # noqa: FBT003
+            responses.append((future, AppendedMany(position, [appended])))
+    return len(placed)
+
+
 def _respond(responses: Sequence[Response]) -> None:
     for future, response in responses:
         if isinstance(response, ShoalError):
             fail(future, response)
-        else:
-            resolve(future, response)
+        elif not future.done():
+            future.set_result(response)
 
 
-def _need_of_append(need: Need, memory: StoreMemory, command: Append) -> None:
-    if isinstance(command, AppendAndSave) and command.document.stream_id not in memory.revisions:
-        need.revisions += (command.document.stream_id,)
-    for write in command.writes:
-        stream_id = write.stream_id
-        known = memory.knows(stream_id)
-        if not known:
-            need.heads.add(stream_id)
-        if not known or memory.head(stream_id) is not None:
-            for event in write.events:
-                if event.own_id:
-                    need.ids.setdefault(stream_id, []).append(event.event_id)
+def _add_needs(need: Need, memory: StoreMemory, commands: Iterable[Command]) -> None:
+    heads = memory.heads
+    for command in commands:
+        if isinstance(command, Append):
+            if type(command) is AppendAndSave and command.document.stream_id not in memory.revisions:
+                need.revisions += (command.document.stream_id,)
+            for write in command.writes:
+                stream_id = write.stream_id
+                if stream_id not in heads:
+                    need.heads.add(stream_id)
+                elif heads[stream_id] is None:
+                    continue
+                for event in write.events:
+                    if event.own_id:
+                        need.ids.setdefault(stream_id, []).append(event.event_id)
+        elif isinstance(command, DeleteStream | CutStream | SaveSnapshot) and command.stream_id not in heads:
+            need.heads.add(command.stream_id)
 
 
 def _copy(state: StoreState) -> StoreState:

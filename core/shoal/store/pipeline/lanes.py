@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import count
 from typing import Any
 
 import msgspec
@@ -82,7 +83,7 @@ class Lanes:
         self._queues: dict[tuple[str, int], deque[Pending]] = {}
         self._held: dict[tuple[str, int], dict[Pending, None]] = {}
         self._bytes = 0
-        self._placed = 0
+        self._places = count(1)
 
     @property
     def waiting(self) -> int:
@@ -104,11 +105,7 @@ class Lanes:
                 retry_after_ms=1_000,
             )
         self._bytes += pending.size
-        self._append(queue, pending)
-
-    def _append(self, queue: deque[Pending], pending: Pending) -> None:
-        self._placed += 1
-        pending.place = self._placed
+        pending.place = next(self._places)
         queue.append(pending)
 
     def hold(self, pending: Pending, limit: int) -> None:
@@ -124,7 +121,8 @@ class Lanes:
         """Make a command available to `take`, after `hold` has set it aside."""
         if self.drop(pending):
             self._bytes += pending.size
-            self._append(self._queues.setdefault(pending.key, deque()), pending)
+            pending.place = next(self._places)
+            self._queues.setdefault(pending.key, deque()).append(pending)
 
     def drop(self, pending: Pending) -> bool:
         """Remove a held command. Returns false if the command is no longer held."""
@@ -162,10 +160,8 @@ class Lanes:
                         self._bytes += pending.size
                         self._hold(pending)
                         continue
-                    if isinstance(pending.command, DeleteStream):
-                        deleting.add(pending.command.store)
-                    elif isinstance(pending.command, CreateStore | DropStore):
-                        remade.add(pending.command.store)
+                    if type(pending.command) is not Append:
+                        _note(pending.command, deleting, remade)
                     batch.append(pending)
                     size += pending.size
                     if size >= ENTRY_BYTES:
@@ -234,6 +230,14 @@ class Lanes:
                 pending.fail(error)
         self._held.clear()
         self._bytes = 0
+
+
+def _note(command: Command, deleting: set[str], remade: set[str]) -> None:
+    """Note what a command of this entry means for `_must_wait`."""
+    if isinstance(command, DeleteStream):
+        deleting.add(command.store)
+    elif isinstance(command, CreateStore | DropStore):
+        remade.add(command.store)
 
 
 def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:

@@ -80,7 +80,9 @@ def make_proposal(
     digest = None
     if decider.applied_index - decider.digested_index >= DIGEST_ENTRIES - 1:
         digest = StateDigest(decider.applied_index, digest_of(decider.stores), FORM)
-    commands = [proposed_command(pending) for pending in batch]
+    commands = [
+        pending.command if pending.checked is None else proposed_command(pending) for pending in batch
+    ]
     return Proposal(times.order_us, times.time_us, commands, origins, digest)
 
 

@@ -153,7 +153,8 @@ class Sequencer:
         self._queue.put(
             Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit
         )
-        self._keep_sweeping()
+        if not self._sweeping:
+            self._keep_sweeping()
         return future
 
     def _require_space(self, command: Command) -> None:
@@ -271,10 +272,7 @@ class Sequencer:
         needs = self.decider.needs(decidable.proposal.commands)
         in_flight = self._in_flight = InFlight(decidable, waiting, own=False, fetched=None if needs else {})
         in_flight.proposed = Proposed(entry.index, entry.term)
-        if any(
-            isinstance(command, Append) and command.condition is not None
-            for command in decidable.proposal.commands
-        ):
+        if [c for c in decidable.proposal.commands if isinstance(c, Append) and c.condition is not None]:
             in_flight.searching = True
             task = self._loop.create_task(self._search(in_flight))
             self._tasks.add(task)
@@ -328,13 +326,15 @@ class Sequencer:
         proposed, fetched = in_flight.proposed, in_flight.fetched
         if proposed is None or fetched is None or in_flight.searching or self._broken:
             return
-        if isinstance(proposed, DiskFull | Superseded):
+        if isinstance(proposed, (DiskFull, Superseded)):
             self._in_flight = None
             self._take_back(list(in_flight.waiting), proposed)
             return
-        broken = next((x for x in (proposed, fetched) if isinstance(x, BaseException)), None)
-        if broken is not None or isinstance(proposed, BaseException) or isinstance(fetched, BaseException):
-            self._break(broken or RuntimeError("unreachable"))
+        if isinstance(proposed, BaseException):
+            self._break(proposed)
+            return
+        if isinstance(fetched, BaseException):
+            self._break(fetched)
             return
         later_term = proposed.term > self.decider.applied_term
         try:

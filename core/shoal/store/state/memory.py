@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from operator import itemgetter
 from typing import Protocol
 
 from shoal.model.machine.head import Head
@@ -36,6 +37,7 @@ from shoal.types import EventFilter, Query
 
 HEADS_CACHED = 10_000
 _NEVER = 2**63 - 1
+_data_of, _metadata_of = itemgetter(DATA), itemgetter(METADATA)
 
 
 def _all_of(rows: list[Row]) -> list[Row]:
@@ -74,7 +76,8 @@ class StoreMemory:
         self.bytes_appended = 0
         self.tail = MemoryTail()
         """The rows that SQLite has not committed, including those that a delete hides."""
-        self._heads: dict[str, Head | None] = {}
+        self.heads: dict[str, Head | None] = {}
+        """The cached heads of streams. None means that the stream never existed. Only this class changes them."""
         self.times_trimmed = 0
         self._deletes: deque[tuple[int, str]] = deque()
         self._deleted: dict[str, int] = {}
@@ -91,34 +94,34 @@ class StoreMemory:
 
     def knows(self, stream_id: str) -> bool:
         """Whether the stream's head is in memory."""
-        return stream_id in self._heads
+        return stream_id in self.heads
 
     def head(self, stream_id: str) -> Head | None:
         """The head of a stream. Raises KeyError if it is not in memory."""
-        return self._heads[stream_id]
+        return self.heads[stream_id]
 
     def learn(self, stream_id: str, head: Head | None) -> None:
         """Cache a stream head that was read from SQLite to evaluate a log entry. Only the sequencer may call this."""
-        self._heads.setdefault(stream_id, head)
+        self.heads.setdefault(stream_id, head)
 
     def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
         """Cache a stream head that a client's read has fetched, if the cache is less than half full.
 
         Pass `self.times_trimmed` as it was before the read. If it has changed, `head` may be stale and is ignored.
         """
-        if times_trimmed == self.times_trimmed and len(self._heads) < HEADS_CACHED // 2:
-            self._heads.setdefault(stream_id, head)
+        if times_trimmed == self.times_trimmed and len(self.heads) < HEADS_CACHED // 2:
+            self.heads.setdefault(stream_id, head)
 
     def trim(self) -> None:
         """If the cache is full, evict the stream heads that SQLite has committed.
 
         Do not call this while a log entry is in flight, because that entry may rely on the cached heads.
         """
-        if len(self._heads) > HEADS_CACHED:
+        if len(self.heads) > HEADS_CACHED:
             self.times_trimmed += 1
-            self._heads = {
+            self.heads = {
                 name: known
-                for name, known in self._heads.items()
+                for name, known in self.heads.items()
                 if name in self.tail or name in self._deleted
             }
 
@@ -133,7 +136,7 @@ class StoreMemory:
             if isinstance(change, StreamCut):
                 self._cuts.append((index, change.removed))
                 self.removed = together((self.removed, change.removed))
-            self._heads[change.stream_id] = change.head
+            self.heads[change.stream_id] = change.head
             self._deletes.append((index, change.stream_id))
             self._deleted[change.stream_id] = self._deleted.get(change.stream_id, 0) + 1
             self._hidden[change.stream_id] = _NEVER if change.head.tombstoned else change.head.visible_from
@@ -166,10 +169,11 @@ class StoreMemory:
             self.feed.changed(change)
 
     def _append(self, change: RowsAppended) -> None:
-        self._heads.update(change.heads)
+        self.heads.update(change.heads)
         self.tail.extend(change.rows)
         self.events_appended += len(change.rows)
-        self.bytes_appended += sum(len(row[DATA]) + len(row[METADATA] or b"") for row in change.rows)
+        self.bytes_appended += sum(map(len, map(_data_of, change.rows)))
+        self.bytes_appended += sum(map(len, filter(None, map(_metadata_of, change.rows))))
         if self.feed is not None:
             self._unreported.extend(change.rows)
 
@@ -219,7 +223,7 @@ class StoreMemory:
 
     def changed_heads(self) -> dict[str, Head]:
         """Return the heads of the streams with changes that SQLite has not committed yet."""
-        heads = {name: self._heads[name] for name in (*self.tail.streams, *self._deleted)}
+        heads = {name: self.heads[name] for name in (*self.tail.streams, *self._deleted)}
         return {name: head for name, head in heads.items() if head is not None}
 
     def hidden(self) -> Mapping[str, int]:
@@ -234,9 +238,9 @@ class StoreMemory:
 
         `deletes` is the value of the counter `self.deletes` when the event was last known to be readable.
         """
-        if stream_id not in self._heads:
+        if stream_id not in self.heads:
             return self.deletes == deletes
-        head = self._heads[stream_id]
+        head = self.heads[stream_id]
         return head is not None and not head.tombstoned and version >= head.visible_from
 
     def matching(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
@@ -103,9 +103,9 @@ class MemoryTail:
     # -- by stream -------------------------------------------------------------------------------
 
     @property
-    def streams(self) -> Iterable[str]:
+    def streams(self) -> Collection[str]:
         """The ids of the streams that have rows in memory."""
-        return self._streams.keys()
+        return self._streams
 
     def __contains__(self, stream_id: str) -> bool:
         """Return whether the stream has rows in the tail."""

@@ -95,13 +95,31 @@ class LocalStreams(InProcessStreams):
         skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
         context = self._context
-        size = self._check_writes(writes)
+        size, timed = self._check_writes(writes)
+        if timed or reuse_ids or condition is not None or skip_known is not False:
+            command = self._with_options(writes, condition, reuse_ids, skip_known=skip_known)
+        else:
+            command = Append(context.name, writes)
+        if telemetry.enabled_any(telemetry.STREAM_WRITE):
+            return self._append_observed(command, size)
+        return context.submit(command, writes[0].stream_id, size)
+
+    def _with_options(
+        self,
+        writes: list[Write],
+        condition: Condition | None,
+        reuse_ids: Sequence[int | None],
+        *,
+        skip_known: bool,
+    ) -> Append:
+        """Validate the options of an append, and return its command."""
+        context = self._context
         for deletion in reuse_ids:
             if deletion is not None:
                 self._check_reuse(deletion)
         if skip_known is not False:
             self._check_skipping(skip_known)
-        if self._context.leadership.feature_level < OWN_TIMES and has_own_times(writes):
+        if context.leadership.feature_level < OWN_TIMES and has_own_times(writes):
             raise InvalidRequest(
                 f"occurred_at needs feature level {OWN_TIMES}: confirm it with `shoal cluster confirm`, or put "
                 "the time into the events' metadata",
@@ -109,10 +127,7 @@ class LocalStreams(InProcessStreams):
             )
         if condition is not None:
             condition = check_condition(condition, context.limits)
-        command = append_command(context.name, writes, condition, reuse_ids, skip_known=skip_known)
-        if telemetry.enabled_any(telemetry.STREAM_WRITE):
-            return self._append_observed(command, size)
-        return context.submit(command, writes[0].stream_id, size)
+        return append_command(context.name, writes, condition, reuse_ids, skip_known=skip_known)
 
     async def _append_observed(self, command: Append, size: int) -> AppendedMany:
         """Append, and emit telemetry events for each write directly, because `telemetry.Span` is too slow here."""
@@ -129,11 +144,11 @@ class LocalStreams(InProcessStreams):
             _emit_failed(command, started, "cancelled")
             raise
         duration = time.monotonic_ns() - started
-        for write, result in zip(writes, appended.results, strict=True):
+        for write, result in zip(writes, appended.results):  # noqa: B905 - equal lengths; `strict` is slow
             telemetry.emit(
                 telemetry.STREAM_WRITE_STOP,
                 {"duration": duration, "event_count": len(write.events) - result.skipped},
-                {"store_id": store_id, "stream_id": write.stream_id, "new_version": result.version},
+                {"store_id": store_id, "stream_id": write.stream_id, "new_version": int(result)},
             )
         return appended
 
@@ -155,28 +170,29 @@ class LocalStreams(InProcessStreams):
                 pointer="skip_known",
             )
 
-    def _check_writes(self, writes: list[Write]) -> int:
-        """Validate the writes, and return how many bytes of memory the append takes."""
-        limits = self._context.limits
-        memory = self._context.memory
+    def _check_writes(self, writes: list[Write]) -> tuple[int, bool]:
+        """Validate the writes. Return how many bytes of memory they take, and whether an event has its own time."""
+        limits = self._limits
+        stored = self._context.memory.tail.streams
         if len(writes) != 1:
             check_writes([w.stream_id for w in writes], sum(len(w.events) for w in writes), limits)
         count = size = 0
+        timed = False
         for write in writes:
-            stream_id = write.stream_id
+            stream_id, expected = write.stream_id, write.expected_version
             # A stream with rows in memory has a valid id, so skip the check. System streams are always checked, because
             # clients may not append to them.
-            if (
-                type(stream_id) is not str
-                or stream_id not in memory.tail
-                or stream_id[0] == payload.SYSTEM_PREFIX
-            ):
+            if type(stream_id) is not str or stream_id not in stored or stream_id[0] == payload.SYSTEM_PREFIX:
                 payload.check_writable_stream_id(stream_id, limits)
-            if type(write.expected_version) is not int or not 0 <= write.expected_version <= MAX_VERSION:
-                check_expected_version(write.expected_version)
+            if type(expected) is not int or not ANY_VERSION <= expected <= MAX_VERSION:
+                check_expected_version(expected)
             count += len(write.events)
-            size += sum(map(proposed_bytes, write.events))
-        check_event_count(count, limits, "/events")
+            for event in write.events:
+                size += proposed_bytes(event)
+                if event.occurred_us is not None:
+                    timed = True
+        if count > limits.events_per_append:
+            check_event_count(count, limits, "/events")
         # The encoded size is less than eight times the estimate, so only large appends need to be measured exactly.
         if 8 * size > limits.body_bytes:
             encoded = entry_bytes(writes)
@@ -186,7 +202,7 @@ class LocalStreams(InProcessStreams):
                     f"the events have {encoded} bytes, but an append allows at most {limits.body_bytes}",
                     pointer="/events",
                 )
-        return size + EVENT_OVERHEAD * count
+        return size + EVENT_OVERHEAD * count, timed
 
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION

@@ -27,7 +27,7 @@ def test_an_int_that_cannot_be_read_again_is_refused(make: Callable[[int], int])
     for value in (number, {"n": number}, {"n": [number]}):
         with pytest.raises(InvalidRequest, match="more digits than can be read back"):
             encode_value(value, Limits(), "/data")
-    lines = encode_flat([{"n": 1}, {"n": number}])
+    lines = encode_flat([{"n": 1}, {"n": number}], 1 << 20)
     assert lines is None
 
 

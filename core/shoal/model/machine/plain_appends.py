@@ -1,0 +1,89 @@
+"""Decides consecutive plain appends in one loop, which takes far less time than calling `decide` for each.
+
+An append is *plain* if it adds new events to one stream, has no condition, and is accepted. The loop refuses nothing:
+it stops before any other command, and leaves that command to `shoal.model.machine.machine.decide`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shoal.model.machine.commands import Append, Proposal, Write
+from shoal.model.machine.head import Head
+from shoal.model.machine.machine import RowsAppended, StoreState, View, next_epoch_us
+from shoal.model.machine.stored_ids import encode_tags
+from shoal.model.rows import Row
+from shoal.model.time.event_time import happened_us
+from shoal.types import ANY_VERSION, NO_STREAM
+
+Placed = tuple[str, int, int, int]
+"""Where an append put its events: the stream, the first and last version, and the last position."""
+
+_NEW = Head(NO_STREAM)
+
+
+def decide_plain(
+    state: StoreState, view: View, proposal: Proposal, start: int
+) -> tuple[RowsAppended, Sequence[Placed]]:
+    """Decide the plain appends to one store that begin at command `start`, and update `state`.
+
+    Return their combined change, and one item for each append. Apply the change before deciding the next command.
+    """
+    commands, reading_us = proposal.commands, proposal.reading_us
+    store = commands[start].store
+    position, epoch_us = state.position, next_epoch_us(state, proposal.clock_us)
+    rows: list[Row] = []
+    own: list[bool] = []
+    heads: dict[str, Head] = {}
+    ids: set[bytes | str] = set()  # `view` does not see the events of this loop yet
+    placed: list[Placed] = []
+    for place in range(start, len(commands)):
+        command = commands[place]
+        if type(command) is not Append or command.store != store:
+            break
+        if command.condition is not None or len(command.writes) != 1:
+            break
+        write = command.writes[0]
+        stream_id, expected = write.stream_id, write.expected_version
+        head = heads.get(stream_id) or view.head(stream_id) or _NEW
+        version = head.version
+        actual = version if head.visible_from <= version else NO_STREAM
+        if head.tombstoned or expected not in (actual, ANY_VERSION) or not _all_new(view, write, ids):
+            break
+        time_us = happened_us(reading_us, epoch_us)
+        for event in write.events:
+            version += 1
+            position += 1
+            rows.append(
+                (
+                    stream_id,
+                    version,
+                    position,
+                    event.event_id,
+                    event.event_type,
+                    epoch_us,
+                    event.data,
+                    event.content_type,
+                    event.metadata,
+                    event.metadata_type,
+                    encode_tags(event.tags) if event.tags else None,
+                    time_us,
+                    event.occurred_us,
+                )
+            )
+            own.append(event.own_id)
+            ids.add(event.event_id)
+        heads[stream_id] = Head(version, head.visible_from, False, head.deletion)  # noqa: FBT003
+        placed.append((stream_id, head.version + 1, version, position))
+        epoch_us += 1
+    if placed:
+        state.position, state.epoch_us = position, epoch_us - 1
+    return RowsAppended(rows, own, [*heads.items()], reading_us), placed
+
+
+def _all_new(view: View, write: Write, ids: set[bytes | str]) -> bool:
+    """Whether the write has events, and none has a caller's id that is stored or in `ids`."""
+    for event in write.events:
+        if event.own_id and (event.event_id in ids or view.stored_id(write.stream_id, event.event_id)):
+            return False
+    return bool(write.events)
