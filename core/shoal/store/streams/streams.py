@@ -94,6 +94,7 @@ class LocalStreams(InProcessStreams):
         *,
         skip_known: bool = False,
     ) -> Awaitable[AppendedMany]:
+        """Queue the append before returning, or raise. The caller must await the result."""
         context = self._context
         size, timed = self._check_writes(writes)
         if timed or reuse_ids or condition is not None or skip_known is not False:
@@ -129,28 +130,17 @@ class LocalStreams(InProcessStreams):
             condition = check_condition(condition, context.limits)
         return append_command(context.name, writes, condition, reuse_ids, skip_known=skip_known)
 
-    async def _append_observed(self, command: Append, size: int) -> AppendedMany:
-        """Append, and emit telemetry events for each write directly, because `telemetry.Span` is too slow here."""
-        store_id, writes = command.store, command.writes
+    def _append_observed(self, command: Append, size: int) -> Awaitable[AppendedMany]:
+        """Submit an append, and emit its telemetry events directly, because `telemetry.Span` is too slow here."""
         if telemetry.enabled(telemetry.STREAM_WRITE_START):
             _emit_started(command)
         started = time.monotonic_ns()
         try:
-            appended: AppendedMany = await self._context.submit(command, writes[0].stream_id, size)
+            submitted = self._context.submit(command, command.writes[0].stream_id, size)
         except ShoalError as error:
             _emit_failed(command, started, error.code)
             raise
-        except asyncio.CancelledError:
-            _emit_failed(command, started, "cancelled")
-            raise
-        duration = time.monotonic_ns() - started
-        for write, result in zip(writes, appended.results):  # noqa: B905 - equal lengths; `strict` is slow
-            telemetry.emit(
-                telemetry.STREAM_WRITE_STOP,
-                {"duration": duration, "event_count": len(write.events) - result.skipped},
-                {"store_id": store_id, "stream_id": write.stream_id, "new_version": int(result)},
-            )
-        return appended
+        return _observed(command, submitted, started)
 
     def _check_reuse(self, deletion: int) -> None:
         check_range("reuse_ids", deletion, 0, MAX_VERSION)
@@ -495,6 +485,25 @@ class LocalStreams(InProcessStreams):
             if head is not None:
                 await context.wait_beyond(head, deletes)
                 deletes = context.memory.deletes
+
+
+async def _observed(command: Append, submitted: Awaitable[AppendedMany], started_ns: int) -> AppendedMany:
+    try:
+        appended = await submitted
+    except ShoalError as error:
+        _emit_failed(command, started_ns, error.code)
+        raise
+    except asyncio.CancelledError:
+        _emit_failed(command, started_ns, "cancelled")
+        raise
+    duration = time.monotonic_ns() - started_ns
+    for write, result in zip(command.writes, appended.results):  # noqa: B905 - equal lengths; `strict` is slow
+        telemetry.emit(
+            telemetry.STREAM_WRITE_STOP,
+            {"duration": duration, "event_count": len(write.events) - result.skipped},
+            {"store_id": command.store, "stream_id": write.stream_id, "new_version": int(result)},
+        )
+    return appended
 
 
 def _emit_started(command: Append) -> None:
