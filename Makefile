@@ -35,6 +35,7 @@ unexport PYTHONDONTWRITEBYTECODE
 RUN := $(VENV)/.stamp
 DEV := $(VENV)/.stamp-dev
 BENCH := $(VENV)/.stamp-bench
+COMPARED := build/compared/b6116b1
 JETSTREAM := $(VENV)/.stamp-jetstream
 PAGE := $(VENV)/.stamp-page
 ON_JETSTREAM = $(filter --jetstream,$(ARGS))
@@ -65,7 +66,9 @@ qemu: image  ## Boot that image in an emulator, or a cluster of NODES=3. ARGS go
 
 .PHONY: bench
 bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and others. ARGS=--json for JSON.
-	@exec $(BIN)/shoal bench $(ARGS)
+	@# A copy without git's history has no release to compare with.
+	@test -d $(COMPARED)/shoal || { mkdir -p $(COMPARED) && git archive $(notdir $(COMPARED)):core shoal | tar -xC $(COMPARED); } || rm -rf $(COMPARED)
+	@exec $(BIN)/shoal bench $$(test -d $(COMPARED) && echo --release $(COMPARED)) $(ARGS)
 
 ##@ Check
 

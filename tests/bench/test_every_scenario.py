@@ -13,8 +13,10 @@ from shoal_host.bench.harness.bench import Bench, Sizes
 from shoal_host.bench.report import one_line
 from shoal_host.bench.scenarios import connectors
 from shoal_host.bench.scenarios.footprint import build_large
+from tests.support.released import build as released
 
 TINY = Sizes(
+    phases=2,
     phase_s=0.05,
     probe_s=0.01,
     large_events=6_000,
@@ -28,7 +30,6 @@ TINY = Sizes(
     wear_batched=500,
     slow_s=60,
     quiet_s=0.1,
-    peer_phases=1,
     latency_events=10,
     catch_up_events=1_000,
     push_s=0.2,
@@ -45,7 +46,7 @@ def bench(pytestconfig: pytest.Config) -> Iterator[Bench]:
     """A benchmark on a real disk, because `tmp_path` may be in memory, where no writes are counted."""
     (build := pytestconfig.rootpath / "build").mkdir(exist_ok=True)
     with TemporaryDirectory(prefix="bench-", dir=build) as directory:
-        yield Bench(Path(directory), TINY, lambda _: None, build_large)
+        yield Bench(Path(directory), TINY, lambda _: None, build_large, released.build("b6116b1"))
 
 
 @pytest.mark.parametrize("name", SCENARIOS)

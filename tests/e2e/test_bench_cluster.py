@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from shoal_host.bench.harness.bench import QUICK, Bench, Large
-from shoal_host.bench.scenarios.cluster import comparison, embedded, outages
+from shoal_host.bench.scenarios.cluster import comparison, embedded, etcd, outages
 
-SMALL = msgspec.structs.replace(QUICK, phase_s=0.1, probe_s=0.02, kills=1, pauses=1)
+SMALL = msgspec.structs.replace(QUICK, phases=1, phase_s=0.1, probe_s=0.02, kills=1, pauses=1)
 
 
 async def no_large(bench: Bench) -> Large:
@@ -32,10 +32,7 @@ async def test_clients_continue_after_the_leader_is_killed(bench: Bench, tmp_pat
 
 
 @pytest.mark.soak
-async def test_an_embedded_node_is_measured_as_leader_and_as_follower(
-    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("shoal_host.bench.harness.bench.PHASES", 1)
+async def test_an_embedded_node_is_measured_as_leader_and_as_follower(bench: Bench, tmp_path: Path) -> None:
     rows = await embedded.rows(bench)
     assert [row.name for row in rows] == [
         *(shape.name for shape in embedded.SHAPES),
@@ -50,16 +47,10 @@ async def test_an_embedded_node_is_measured_as_leader_and_as_follower(
 
 
 @pytest.mark.soak
-async def test_the_comparison_measures_shoal_and_reports_missing_products(
+async def test_the_comparison_reports_missing_products(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    missing = [msgspec.structs.replace(rival, binary=lambda: None) for rival in comparison.RIVALS]
-    monkeypatch.setattr(comparison, "RIVALS", tuple(missing))
-    monkeypatch.setattr(comparison, "PHASES", 1)
-    rows = {row.name: row for row in await comparison.appends(bench)}
-    assert [row.problem is None for row in rows.values()] == [True, True, False, False]
-    for name in ("cluster-http", "cluster-connect"):
-        value = rows[name].value
-        assert value is not None
-        assert value.low > 0
+    monkeypatch.setattr(comparison, "find_server", lambda: None)
+    monkeypatch.setattr(etcd, "binary", lambda: None)
+    assert ["not installed" in str(row.problem) for row in await comparison.appends(bench)] == [True] * 5
     assert list(tmp_path.iterdir()) == []

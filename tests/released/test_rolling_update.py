@@ -19,8 +19,8 @@ from shoal.errors import LeaseExpired
 from shoal.model.delivery.lease_tokens import read_lease
 from shoal.testing.history import History
 from shoal.testing.history_checks import check
+from shoal_host.bench.harness.workload import writer
 from shoal_host.bench.scenarios.cluster.outage_clients import silence
-from shoal_host.bench.scenarios.cluster.shoal_nodes import writer
 from shoal_host.lab.final import read_final
 from shoal_host.lab.recorder import OperationRecord, Recorder
 from shoal_host.lab.workload import Workload, drain_all

@@ -7,7 +7,12 @@ from pathlib import Path
 
 
 def run(
-    *, json: bool = False, quick: bool = False, only: Sequence[str] = (), data_dir: Path | None = None
+    *,
+    json: bool = False,
+    quick: bool = False,
+    only: Sequence[str] = (),
+    data_dir: Path | None = None,
+    release: Path | None = None,
 ) -> int:
     """Run the scenarios named in `only` (by default all), and print the report.
 
@@ -17,4 +22,4 @@ def run(
     # This import is lazy because every job process imports this package and must start quickly.
     from shoal_host.bench.runner import measure
 
-    return measure(as_json=json, quick=quick, only=only, data_dir=data_dir)
+    return measure(as_json=json, quick=quick, only=only, data_dir=data_dir, release=release)

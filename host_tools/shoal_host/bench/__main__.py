@@ -10,7 +10,7 @@ import click
 
 from shoal_host.arguments.options import json_option
 from shoal_host.bench import run
-from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
+from shoal_host.bench.catalogue import CLUSTER, HEADLINE, SCENARIOS
 
 _NAMES = list(SCENARIOS)
 
@@ -36,6 +36,12 @@ Examples:
     help="Run only this scenario. Repeatable.",
 )
 @click.option("--cluster", is_flag=True, help="Run only the three-node scenarios, with etcd and NATS.")
+@click.option("--headline", is_flag=True, help="Run only the main comparisons of speed.")
+@click.option(
+    "--release",
+    type=click.Path(file_okay=False, exists=True, path_type=Path),
+    help="A directory with the package `shoal` of an earlier release, to compare with.",
+)
 @click.option("--list", "as_list", is_flag=True, help="List the scenarios.")
 @click.option(
     "--data-dir",
@@ -43,7 +49,14 @@ Examples:
     help="A directory on the disk to measure. Default: the current directory.",
 )
 def bench(
-    *, as_json: bool, quick: bool, only: tuple[str, ...], cluster: bool, as_list: bool, data_dir: Path | None
+    *,
+    as_json: bool,
+    quick: bool,
+    only: tuple[str, ...],
+    cluster: bool,
+    headline: bool,
+    as_list: bool,
+    **places: Path | None,
 ) -> int:
     """Measure shoal on this machine's disk, compared with fdatasync, raw SQLite and other stores.
 
@@ -54,8 +67,8 @@ def bench(
         for scenario in SCENARIOS.values():
             click.echo(f"{scenario.name:26}{scenario.about}")
         return 0
-    wanted = (*only, *CLUSTER) if cluster else only
-    return run(json=as_json, quick=quick, only=wanted, data_dir=data_dir)
+    wanted = (*only, *(CLUSTER if cluster else ()), *(HEADLINE if headline else ()))
+    return run(json=as_json, quick=quick, only=wanted, **places)
 
 
 def main(arguments: Sequence[str]) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 from shoal_host.bench.harness.bench import Scenario
@@ -20,6 +21,7 @@ from shoal_host.bench.scenarios import (
     other_stores,
     push,
     reads,
+    release,
     removal,
     subscriptions,
     wear,
@@ -32,8 +34,10 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
     for scenario in (
         Scenario("append-1", "1 writer, 1 event per append", writes.one_writer),
         Scenario("append-64", "64 writers, 1 event per append", writes.many_writers),
-        Scenario("append-batch-100", "1 writer, 100 events per append", writes.batch_100),
-        Scenario("append-batch-1000", "1 writer, 1,000 events per append", writes.batch_1000),
+        Scenario("append-batch-100", "1 writer, 100 events per append", partial(writes.batched, 100, 80_000)),
+        Scenario(
+            "append-batch-1000", "1 writer, 1,000 events per append", partial(writes.batched, 1_000, 150_000)
+        ),
         Scenario("http", "64 connections, 1 event per request", http.appends),
         Scenario("read-pages", "a stream in pages of 1,000", reads.pages),
         Scenario("read-type", "read by event type from a small and a large store", reads.by_type),
@@ -82,7 +86,10 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("output-shoal", "an output to another node, compared with appending", connectors.to_shoal),
         Scenario("output-memory", "RSS with a large and a small backlog", connectors.backlog_memory),
         Scenario("peers", "the same appends in shoal, eventsourcing and umadb", other_stores.others),
+        Scenario("release", "appends and reads, compared with the version in --release", release.rows),
     )
 }
 CLUSTER: Final = tuple(name for name in SCENARIOS if name.partition("-")[0] == "cluster")
 """The scenarios that use three nodes."""
+HEADLINE: Final = ("http", "subscription-catch-up", "cluster-http", "peers", "release")
+"""The scenarios that compare speed with other products and with an earlier release."""

@@ -24,7 +24,9 @@ EXIT_INCOMPLETE: Final = 1
 EXIT_INTERRUPTED: Final = 130
 
 
-def measure(*, as_json: bool, quick: bool, only: Sequence[str], data_dir: Path | None) -> int:
+def measure(
+    *, as_json: bool, quick: bool, only: Sequence[str], data_dir: Path | None, release: Path | None
+) -> int:
     """Run the chosen scenarios in a temporary directory, print the report, and return the exit code."""
     scenarios = _chosen(only)
     with tempfile.TemporaryDirectory(
@@ -33,7 +35,7 @@ def measure(*, as_json: bool, quick: bool, only: Sequence[str], data_dir: Path |
         directory = Path(place)
         machine = probe.machine(directory)
         began = time.monotonic()
-        bench = Bench(directory, QUICK if quick else FULL, print_line, build_large)
+        bench = Bench(directory, QUICK if quick else FULL, print_line, build_large, release)
         try:
             rows = run_until_signalled(_measure_all(bench, scenarios))
         except KeyboardInterrupt:

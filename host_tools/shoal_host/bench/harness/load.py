@@ -1,4 +1,4 @@
-"""An HTTP load generator. It runs in its own process, so that it does not share the GIL with the server."""
+"""Load generators. That for HTTP runs in its own process, so that it does not share the GIL with the server."""
 
 from __future__ import annotations
 
@@ -9,22 +9,27 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
 from shoal.base.futures import fail
 from shoal_host.bench.harness.processes import on_best_loop
-from shoal_host.bench.harness.rows import percentile
-from shoal_host.bench.harness.workload import COMMON_TYPE, RARE_TYPE, payload
+from shoal_host.bench.harness.rows import (
+    Spread,
+    latency_details,
+    percentile,
+)
+from shoal_host.bench.harness.workload import COMMON_TYPE, RARE_TYPE, Append, payload, writer
+
+if TYPE_CHECKING:
+    from shoal.store.api import Store
 
 _encode: Final = msgspec.json.Encoder().encode
 _HEAD_END: Final = b"\r\n\r\n"
 _SUCCESS: Final = b"HTTP/1.1 20"
 WARM_UP_S: Final = 0.3
-
-Append = Callable[[], Awaitable[object]]
-"""A function that appends one event to a writer's stream, and returns once a quorum has stored the event durably."""
+WRITERS: Final = 64
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -35,6 +40,11 @@ class Load(msgspec.Struct, frozen=True):
     p50_s: float
     p99_s: float
     client_cpu: float
+
+
+def load_details(phases: Sequence[Load]) -> dict[str, Any]:
+    """Return the latencies and the generator's CPU use for `Row.details`."""
+    return {**latency_details(phases), "client_cpu": Spread.of(phase.client_cpu for phase in phases)}
 
 
 class Connection(asyncio.Protocol):
@@ -205,6 +215,12 @@ async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long
     began = time.perf_counter()
     await _converse([port], [next_request] * 4)
     return time.perf_counter() - began
+
+
+async def append_for(store: Store, seconds: float, writers: int, batch: int, prefix: str) -> Load:
+    """Drive `writers` concurrent writers, each on its own stream. The rate counts events."""
+    done = await drive([writer(store, f"{prefix}-{number}", batch) for number in range(writers)], seconds)
+    return msgspec.structs.replace(done, rate=done.rate * batch)
 
 
 async def drive(appends: Sequence[Append], seconds: float) -> Load:

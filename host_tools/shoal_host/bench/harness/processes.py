@@ -21,6 +21,7 @@ from shoal_host.local.cluster_layout import shoald_arguments
 T = TypeVar("T")
 P = ParamSpec("P")
 Loop = Literal["asyncio", "uvloop"]
+Environ = Mapping[str, str] | None
 READY_S: Final = 30.0
 STOP_S: Final = 30.0
 _LAST_BYTES: Final = 4_000
@@ -54,9 +55,7 @@ def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
     return job
 
 
-async def call(
-    kind: type[T], function: Callable[..., Any], *arguments: Any, environ: Mapping[str, str] | None = None
-) -> T:
+async def call(kind: type[T], function: Callable[..., Any], *arguments: Any, environ: Environ = None) -> T:
     """Run a module-level function in a new process, and decode its JSON result as `kind`. Raises JobFailed."""
     text = msgspec.json.encode(arguments).decode()
     module, name = function.__module__, function.__name__

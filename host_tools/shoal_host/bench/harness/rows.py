@@ -8,6 +8,9 @@ from typing import Any, Self
 
 import msgspec
 
+Pairs = Iterable[Sequence[float]]
+"""For each phase, the measured figure and the figure of its baseline."""
+
 
 class Spread(msgspec.Struct, frozen=True):
     """The median, minimum and maximum of a repeated measurement."""
@@ -68,6 +71,45 @@ class Row(msgspec.Struct, frozen=True):
         if self.problem is not None or not self.targets:
             return None
         return all(target.met for target in self.targets)
+
+    def must(self, *targets: Target) -> Self:
+        """Return the row with additional targets."""
+        return msgspec.structs.replace(self, targets=(*self.targets, *targets))
+
+    def at_least(self, limit: float | None) -> Self:
+        """Add a lower limit for the median, unless `limit` is None."""
+        if limit is None or self.value is None:
+            return self
+        return self.must(at_least(f"at least {limit:,g} {self.unit}", self.value.median, limit))
+
+    def at_most(self, limit: float) -> Self:
+        """Add an upper limit for the median."""
+        if self.value is None:
+            return self
+        return self.must(at_most(f"at most {limit:,g} {self.unit}", self.value.median, limit))
+
+    def ratio_at_least(self, limit: float | None) -> Self:
+        """Add a lower limit for the ratio to the baseline, unless `limit` is None."""
+        if limit is None or self.ratio is None:
+            return self
+        return self.must(at_least(f"at least {limit:g}x", self.ratio.value, limit))
+
+    def ratio_at_most(self, limit: float) -> Self:
+        """Add an upper limit for the ratio to the baseline."""
+        return self.must(at_most(f"at most {limit:g}x", self.ratio.value, limit)) if self.ratio else self
+
+
+def measured(name: str, what: str, unit: str, values: Iterable[float], **details: Any) -> Row:
+    """Build a row without a baseline."""
+    return Row(name, what, unit, Spread.of(values), details=details)
+
+
+def compared(name: str, what: str, unit: str, pairs: Pairs, against: str, **details: Any) -> Row:
+    """Build a row in which each phase is compared with its own baseline, because the machine's speed varies."""
+    ours, theirs = zip(*pairs, strict=True)
+    ratios = Spread.of(one / other for one, other in zip(ours, theirs, strict=True))
+    ratio = Ratio(ratios.median, against, statistics.median(theirs))
+    return Row(name, what, unit, Spread.of(ours), ratio, details={"ratio": ratios, **details})
 
 
 def percentile(values: list[float], percent: float) -> float:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -11,12 +10,14 @@ import msgspec
 from shoal.types import NO_STREAM, NewEvent
 
 if TYPE_CHECKING:
-    from shoal.store.local import LocalStore
+    from shoal.store.api import Store
 
 COMMON_TYPE: Final = "reading-taken"
 RARE_TYPE: Final = "alarm-raised"
 _NOTE: Final = "taken by the sampler in the north corridor, second shelf, beside the window, shut"
 _encode = msgspec.json.Encoder().encode
+Append = Callable[[], Awaitable[object]]
+"""A function that appends to one writer's stream, and returns once the append is durable."""
 
 
 def payload(number: int) -> dict[str, Any]:
@@ -41,36 +42,23 @@ def new_events(start: int, count: int, event_type: str = COMMON_TYPE) -> list[Ne
     return [NewEvent(event_type, payload(number)) for number in range(start, start + count)]
 
 
-class Appends(msgspec.Struct):
-    """The results of one timed run of appends."""
-
-    events: int
-    seconds: float
-    took_s: list[float]
+def shape_label(writers: int, batch: int) -> str:
+    """Describe a workload for the report."""
+    return f"{writers} writer{'s' * (writers > 1)}, {batch} event{'s' * (batch > 1)} per append"
 
 
-async def append_for(store: LocalStore, seconds: float, *, writers: int, batch: int, prefix: str) -> Appends:
-    """Run `writers` concurrent writers. Each has its own stream and one append in flight at a time."""
-    took: list[float] = []
-    began = time.perf_counter()
-    end = began + seconds
+def writer(store: Store, stream_id: str, batch: int = 1) -> Append:
+    """Return a function that appends `batch` events, with the previous append's result as the expected version."""
+    version = int(NO_STREAM)
 
-    async def write(stream_id: str) -> int:
-        version, appended = NO_STREAM, 0
-        while (at := time.perf_counter()) < end or not took:
-            version = await store.streams.append(stream_id, int(version), new_events(appended, batch))
-            took.append(time.perf_counter() - at)
-            appended += batch
-        return appended
+    async def append() -> None:
+        nonlocal version
+        version = int(await store.streams.append(stream_id, version, new_events(version + 1, batch)))
 
-    counts = await asyncio.gather(*(write(f"{prefix}-{number}") for number in range(writers)))
-    return Appends(sum(counts), time.perf_counter() - began, took)
+    return append
 
 
-async def fill(store: LocalStore, stream_id: str, events: int, *, batch: int = 1_000) -> None:
+async def fill(store: Store, stream_id: str, events: int, *, batch: int = 1_000) -> None:
     """Append `events` events to a new stream."""
-    version = NO_STREAM
     for start in range(0, events, batch):
-        version = await store.streams.append(
-            stream_id, int(version), new_events(start, min(batch, events - start))
-        )
+        await store.streams.append(stream_id, start - 1, new_events(start, min(batch, events - start)))

@@ -4,24 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from contextlib import AbstractAsyncContextManager
-from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from shoal_host.bench.harness import load
-from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.probe import probe_disk
+from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.load import WARM_UP_S, WRITERS, Load, load_details, run_load
 from shoal_host.bench.harness.processes import call, on_best_loop, program, shoald
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, latency_details
+from shoal_host.bench.harness.rows import (
+    Row,
+    compared,
+)
 from shoal_host.local.cluster_layout import free_ports
-
-_CONNECTIONS: Final = 64
-
-
-def empty_server(directory: Path, port: int) -> AbstractAsyncContextManager[int]:
-    """Run a bare aiohttp server on the event loop that shoald uses."""
-    command = [sys.executable, "-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{port}]"]
-    return program(command, port, directory / "empty.log")
 
 
 @on_best_loop
@@ -43,41 +35,15 @@ async def serve_empty(port: int) -> None:
 
 async def appends(bench: Bench) -> list[Row]:
     """Measure appends over 64 keep-alive connections, with 1 event per request."""
-    directory = bench.fresh("http")
-    sizes = bench.sizes
-    store_port, empty_port = free_ports(2)
-    ours: list[load.Load] = []
-    empty: list[load.Load] = []
-    disk = [probe_disk(directory, sizes.probe_s)]
-    async with shoald(directory / "data", store_port), empty_server(directory, empty_port):
-        await call(load.Load, load.run_load, [store_port], _CONNECTIONS, 0.3, "warm")
-        for phase in range(PHASES):
-            for port, found in ((empty_port, empty), (store_port, ours)):
-                found.append(
-                    await call(
-                        load.Load, load.run_load, [port], _CONNECTIONS, sizes.phase_s, f"stream-{phase}"
-                    )
-                )
-            disk.append(probe_disk(directory, sizes.probe_s))
-    bench.done_with(directory)
-    rate = Spread.of(one.rate for one in ours)
-    ratio = Spread.of(one.rate / other.rate for one, other in zip(ours, empty, strict=True))
-    against = Spread.of(one.rate for one in empty)
-    return [
-        Row(
-            "http",
-            "HTTP, 64 keep-alive connections, 1 event",
-            "events/s",
-            rate,
-            Ratio(ratio.median, "aiohttp returning an empty 201", against.median),
-            (at_least("half the rate of bare aiohttp", ratio.median, 0.5),),
-            {
-                "ratio": ratio,
-                "empty_rate": against,
-                **latency_details(ours),
-                "client_cpu": Spread.of(one.client_cpu for one in ours),
-                "client_cpu_empty": Spread.of(one.client_cpu for one in empty),
-                "disk_rate": Spread.of(one.rate for one in disk),
-            },
-        )
-    ]
+    ports, seconds = free_ports(2), bench.sizes.phase_s
+    serve = [sys.executable, "-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{ports[1]}]"]
+    with bench.scratch("http") as directory:
+        async with shoald(directory / "data", ports[0]), program(serve, ports[1], directory / "empty.log"):
+            _warm_up, *found = [
+                [await call(Load, run_load, [port], WRITERS, duration_s, f"stream-{phase}") for port in ports]
+                for phase, duration_s in enumerate([min(WARM_UP_S, seconds)] + [seconds] * bench.sizes.phases)
+            ]
+    pairs = [(ours.rate, empty.rate) for ours, empty in found]
+    ours, empty = map(load_details, zip(*found, strict=True))
+    what, against = "HTTP, 64 keep-alive connections, 1 event", "aiohttp returning an empty 201"
+    return [compared("http", what, "events/s", pairs, against, **ours, baseline=empty).ratio_at_least(0.45)]

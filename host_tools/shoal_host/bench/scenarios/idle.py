@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.load import append_for
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
-from shoal_host.bench.harness.workload import append_for, new_events
+from shoal_host.bench.harness.workload import new_events
 from shoal_host.bench.scenarios.footprint import resident_bytes
 
 if TYPE_CHECKING:
@@ -27,8 +28,7 @@ _WRITERS: Final = 64
 _ROUNDS: Final = 8
 _WAIT_MS: Final = 600_000
 _MB: Final = 1_000_000
-_WARM_UP_S: Final = 0.3
-_PAUSE_S: Final = 0.3
+_PAUSE_S: Final = 0.15
 """How long to append before measuring resumes, so that the new subscriptions are written to the database first."""
 
 
@@ -112,7 +112,7 @@ async def idle_phases(directory: str, pairs: int) -> Idle:
         shoal.open(data_dir=place / "beside") as with_idle,
     ):
         for store in (alone, with_idle):
-            await append_for(store, _WARM_UP_S, writers=_WRITERS, batch=1, prefix="warm")
+            await append_for(store, _PAUSE_S, writers=_WRITERS, batch=1, prefix="warm")
         collecting_before = await _collecting(alone, collector, pairs)
         more, pulls = await _begin_measured(with_idle)
         for store in (alone, with_idle):

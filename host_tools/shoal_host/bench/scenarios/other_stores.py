@@ -8,146 +8,92 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import importlib.util
 import sys
-import threading
 import time
 import uuid
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from itertools import count as counting
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
+import shoal
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.probe import mean_disk, probe_disk
+from shoal_host.bench.harness.load import WARM_UP_S, append_for
 from shoal_host.bench.harness.processes import program
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, latency_details, percentile
-from shoal_host.bench.harness.workload import COMMON_TYPE, payload_json
-from shoal_host.bench.scenarios.writes import Phase, append_phase
+from shoal_host.bench.harness.rows import Row, compared
+from shoal_host.bench.harness.workload import COMMON_TYPE, payload_json, shape_label
 from shoal_host.local.cluster_layout import free_port
 
-_WARM_UP_S: Final = 0.1
-_SHAPES: Final = ((1, 1), (64, 1), (1, 100))
+_SHAPES: Final = {(1, 1, 0): None, (64, 1, 0): None, (1, 100, 0): 1.0, (1, 1, 5): 0.95}
+"""Maps (writers, events per append, ms added to each sync) to the least ratio to `eventsourcing`."""
 _SERVE_UMADB: Final = "from umadb.umadb_server_cli import main; main()"
 
 Append = Callable[[int], None]
 """Appends the given number of events to one writer's stream, and returns when they are durable."""
 
 
-class Peer(msgspec.Struct, frozen=True):
-    """A store to compare with, and the function that runs one timed measurement on that store."""
-
-    package: str
-    about: str
-    phase: Callable[..., Any]
-
-
 async def others(bench: Bench) -> list[Row]:
     """Measure the same durable appends in shoal and in other stores, alternating between them."""
-    rows: list[Row] = []
-    for writers, batch in _SHAPES:
-        ours: list[float] = []
-        theirs: dict[str, list[Phase]] = {peer.package: [] for peer in PEERS if _installed(peer)}
-        for _ in range(bench.sizes.peer_phases):
-            ours.append((await _phase(bench, append_phase, writers, batch, "asyncio")).rate)
-            for peer in PEERS:
-                if peer.package in theirs:
-                    theirs[peer.package].append(await peer.phase(bench, writers, batch))
-        rows += [_row(peer, writers, batch, ours, theirs.get(peer.package)) for peer in PEERS]
+    rows = []
+    for (writers, batch, sync_ms), least in _SHAPES.items():
+        arguments = (bench.sizes.phase_s, writers, batch, sync_ms)
+        peers = _PEERS[:1] if sync_ms else _PEERS
+        jobs = [shoal_rate, *(job for package, _, job in peers if find_spec(package))]
+        phases = [
+            {job: await bench.run_job(float, job, *arguments) for job in jobs}
+            for _ in range(bench.sizes.phases)
+        ]
+        what = shape_label(writers, batch) + (f", {sync_ms} ms more per sync" if sync_ms else "")
+        for package, against, job in peers:
+            name = f"peers-{package}-{writers}x{batch}{'-slow-sync' if sync_ms else ''}"
+            if job in jobs:
+                row = compared(
+                    name, what, "events/s", [(each[shoal_rate], each[job]) for each in phases], against
+                )
+                rows.append(row.ratio_at_least(least if job is eventsourcing_rate else None))
+            else:
+                rows.append(
+                    Row(name, what, problem=f"{package} is not installed; pip install 'shoal[bench]'")
+                )
     return rows
 
 
-def _row(peer: Peer, writers: int, batch: int, ours: list[float], found: list[Phase] | None) -> Row:
-    name = f"{peer.package}-{writers}x{batch}"
-    what = f"{peer.about}: {_count(writers, 'writer')}, {_count(batch, 'event')} per append"
-    if found is None:
-        return Row(name, what, problem="not installed; pip install 'shoal[bench]'")
-    ratio = Spread.of(other.rate / mine for mine, other in zip(ours, found, strict=True))
-    return Row(
-        name,
-        what,
-        "events/s",
-        Spread.of(phase.rate for phase in found),
-        Ratio(ratio.median, "shoal", Spread.of(ours).median),
-        details={
-            "ratio": ratio,
-            **latency_details(found),
-            "disk_rate": Spread.of(phase.disk_rate for phase in found),
-        },
-    )
+async def shoal_rate(directory: str, seconds: float, writers: int, batch: int, sync_ms: int) -> float:
+    """Append to a new store whose journal needs `sync_ms` more for each sync. Runs in a child process."""
+    from shoal.storage.dependencies import Dependencies
+    from shoal.testing.faulty_files import DiskFaults, FaultyFiles
+
+    faults = DiskFaults(sync_delay_ms=sync_ms)
+    means = Dependencies(files=FaultyFiles(lambda: faults)) if sync_ms else Dependencies()
+    async with shoal.open(data_dir=Path(directory), means=means) as store:
+        done = await append_for(store, seconds, writers, batch, "stream")
+    if done.p50_s * 1000 < sync_ms:
+        raise RuntimeError("appends were acknowledged before the delayed sync had finished")
+    return done.rate
 
 
-def _count(number: int, what: str) -> str:
-    return f"{number} {what}{'' if number == 1 else 's'}"
+def _threads_rate(appends: list[Append], batch: int, seconds: float) -> float:
+    """Warm up, then return the events per second with a thread for each writer. A writer's exception is propagated."""
+
+    def write(append: Append, end: float) -> int:
+        events = 0
+        while time.perf_counter() < end or not events:
+            append(batch)
+            events += batch
+        return events
+
+    with ThreadPoolExecutor(len(appends)) as threads:
+        for duration_s in (min(WARM_UP_S, seconds), seconds):
+            gc.collect()
+            began = time.perf_counter()
+            events = sum(threads.map(write, appends, [began + duration_s] * len(appends)))
+        return events / (time.perf_counter() - began)
 
 
-def _installed(peer: Peer) -> bool:
-    return importlib.util.find_spec(peer.package) is not None
-
-
-async def _phase(bench: Bench, job: Callable[..., Any], writers: int, batch: int, extra: Any) -> Phase:
-    return await bench.run_job(Phase, job, writers, batch, bench.sizes.phase_s, bench.sizes.probe_s, extra)
-
-
-# --- a phase with threads
-
-
-def _threads_phase(
-    directory: str, batch: int, seconds: float, probe_s: float, appends: list[Append]
-) -> Phase:
-    """Run each writer in its own thread, and measure from the first start to the last finish."""
-    place = Path(directory)
-    before = probe_disk(place, probe_s)
-    _run_threads(appends, batch, _WARM_UP_S)
-    gc.collect()
-    began = time.perf_counter()
-    took = _run_threads(appends, batch, seconds)
-    elapsed = time.perf_counter() - began
-    disk = mean_disk(before, probe_disk(place, probe_s))
-    rate = len(took) * batch / elapsed
-    return Phase(rate, rate, percentile(took, 50), percentile(took, 99), disk.rate, disk.p50_s)
-
-
-def _run_threads(appends: list[Append], batch: int, seconds: float) -> list[float]:
-    """Run the writers for `seconds` and return the latency of each append. A writer's exception is propagated."""
-    took: list[float] = []
-    failed: list[BaseException] = []
-    end = time.perf_counter() + seconds
-
-    def write(append: Append) -> None:
-        try:
-            while (at := time.perf_counter()) < end or not took:
-                append(batch)
-                took.append(time.perf_counter() - at)
-        except Exception as error:  # noqa: BLE001 - raised again below, in the calling thread
-            failed.append(error)
-
-    threads = [threading.Thread(target=write, args=(append,)) for append in appends]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join()
-    if failed:
-        raise failed[0]
-    return took
-
-
-# --- eventsourcing
-
-
-async def _eventsourcing(bench: Bench, writers: int, batch: int) -> Phase:
-    return await _phase(bench, eventsourcing_phase, writers, batch, None)
-
-
-def eventsourcing_phase(
-    directory: str, writers: int, batch: int, seconds: float, probe_s: float, _: None
-) -> Phase:
-    """Append with eventsourcing's SQLite recorder, which uses WAL and the default of synchronous=FULL.
-
-    Runs in a child process.
-    """
+def eventsourcing_rate(directory: str, seconds: float, writers: int, batch: int, sync_ms: int) -> float:
+    """Append with eventsourcing's SQLite recorder, which uses WAL and synchronous=FULL. Runs in a child process."""
     from eventsourcing.sqlite import SQLiteApplicationRecorder, SQLiteDatastore
 
     store = SQLiteDatastore(f"{directory}/events.db", pool_size=1, max_overflow=0, pool_timeout=60)
@@ -158,11 +104,12 @@ def eventsourcing_phase(
         if cursor.fetchone()[0] < 2:
             raise RuntimeError("eventsourcing's SQLite does not sync its commits here: nothing to compare")
     with contextlib.closing(store):
-        appends = [_eventsourcing_writer(recorder) for _ in range(writers)]
-        return _threads_phase(directory, batch, seconds, probe_s, appends)
+        return _threads_rate(
+            [_eventsourcing_writer(recorder, sync_ms) for _ in range(writers)], batch, seconds
+        )
 
 
-def _eventsourcing_writer(recorder: Any) -> Append:
+def _eventsourcing_writer(recorder: Any, sync_ms: int) -> Append:
     from eventsourcing.persistence import StoredEvent
 
     stream, version = uuid.uuid4(), 0
@@ -173,30 +120,24 @@ def _eventsourcing_writer(recorder: Any) -> Append:
             [StoredEvent(stream, at, COMMON_TYPE, payload_json(at)) for at in range(version, version + count)]
         )
         version += count
+        # Python cannot delay SQLite's own syncs. A commit has one. Neither store's checkpoints are delayed.
+        if sync_ms:
+            time.sleep(sync_ms / 1000)
 
     return append
 
 
-# --- UmaDB
-
-
-async def _umadb(bench: Bench, writers: int, batch: int) -> Phase:
-    directory, port = bench.fresh("umadb"), free_port()
-    arguments = ["-c", _SERVE_UMADB, "--listen", f"127.0.0.1:{port}", "--db-path", str(directory / "uma.db")]
-    async with program([sys.executable, *arguments], port, directory / "umadb.log"):
-        found = await _phase(bench, umadb_phase, writers, batch, port)
-    bench.done_with(directory)
-    return found
-
-
-def umadb_phase(directory: str, writers: int, batch: int, seconds: float, probe_s: float, port: int) -> Phase:
+async def umadb_rate(directory: str, seconds: float, writers: int, batch: int, _sync_ms: int) -> float:
     """Append to UmaDB with one client per writer. The server syncs before it responds. Runs in a child process."""
-    import umadb
+    from umadb import Client
 
-    with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(umadb.Client(f"http://127.0.0.1:{port}")) for _ in range(writers)]
-        appends = [_umadb_writer(client, f"stream-{number}") for number, client in enumerate(clients)]
-        return _threads_phase(directory, batch, seconds, probe_s, appends)
+    port = free_port()
+    arguments = ["-c", _SERVE_UMADB, "--listen", f"127.0.0.1:{port}", "--db-path", f"{directory}/uma.db"]
+    async with program([sys.executable, *arguments], port, Path(directory, "log")):
+        with contextlib.ExitStack() as stack:
+            clients = [stack.enter_context(Client(f"http://127.0.0.1:{port}")) for _ in range(writers)]
+            appends = [_umadb_writer(client, f"stream-{number}") for number, client in enumerate(clients)]
+            return _threads_rate(appends, batch, seconds)
 
 
 def _umadb_writer(client: Any, stream_id: str) -> Append:
@@ -217,7 +158,8 @@ def _umadb_writer(client: Any, stream_id: str) -> Append:
     return append
 
 
-PEERS: Final = (
-    Peer("eventsourcing", "eventsourcing on SQLite", _eventsourcing),
-    Peer("umadb", "UmaDB, client and server", _umadb),
+_PEERS: Final[tuple[tuple[str, str, Callable[..., Any]], ...]] = (
+    ("eventsourcing", "eventsourcing on SQLite", eventsourcing_rate),
+    ("umadb", "UmaDB, client and server", umadb_rate),
 )
+"""The package, the label and the job of each store. Only the first one's syncs can be delayed."""

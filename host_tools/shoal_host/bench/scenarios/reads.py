@@ -16,7 +16,7 @@ from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most,
 from shoal_host.bench.harness.workload import COMMON_TYPE, RARE_TYPE, fill, new_events
 
 if TYPE_CHECKING:
-    from shoal.store.local import LocalStore
+    from shoal.store.api import Store
 
 LONG_STREAM: Final = "long"
 STREAM: Final = "stream"
@@ -67,12 +67,10 @@ async def read_phases(directory: str, events: int, seconds: float) -> Reads:
     """Read the whole stream repeatedly. Runs in a child process."""
     result = Reads([], [], [])
     async with shoal.open(data_dir=Path(directory)) as store:
-        await _read_whole(store, events, touch=True)
+        await read_whole(store, events, touch=True)
         for _ in range(PHASES):
-            result.plain.append(await _rate(lambda: _read_whole(store, events, touch=False), events, seconds))
-            result.touched.append(
-                await _rate(lambda: _read_whole(store, events, touch=True), events, seconds)
-            )
+            result.plain.append(await _rate(lambda: read_whole(store, events, touch=False), events, seconds))
+            result.touched.append(await _rate(lambda: read_whole(store, events, touch=True), events, seconds))
             result.raw.append(_raw_rate(Path(directory), events, seconds))
     return result
 
@@ -85,7 +83,8 @@ async def _rate(work: Callable[[], Awaitable[None]], events: int, seconds: float
     return rounds * events / (time.perf_counter() - began)
 
 
-async def _read_whole(store: LocalStore, events: int, *, touch: bool) -> None:
+async def read_whole(store: Store, events: int, *, touch: bool) -> None:
+    """Read all of `STREAM` in pages, and access each event's `data` if `touch` is set."""
     seen = 0
     for start in range(0, events, _PAGE):
         page = await store.streams.read(STREAM, start, _PAGE)

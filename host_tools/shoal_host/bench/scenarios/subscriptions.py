@@ -9,11 +9,19 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+import shoal
 from shoal.types import NO_STREAM
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.probe import mean_disk, probe_disk
 from shoal_host.bench.harness.processes import call
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, latency_details, percentile
+from shoal_host.bench.harness.rows import (
+    Row,
+    Spread,
+    at_most,
+    compared,
+    latency_details,
+    percentile,
+)
 from shoal_host.bench.harness.workload import COMMON_TYPE, new_events
 
 if TYPE_CHECKING:
@@ -45,29 +53,18 @@ async def latency(bench: Bench) -> list[Row]:
     """Measure the time from an append until a waiting consumer's iterator yields the event."""
     sizes = bench.sizes
     found = await bench.run_phases(Latency, latency_phase, sizes.latency_events, sizes.probe_s)
-    p50, p99 = latency_details(found).values()
-    ratio = Spread.of(phase.p50_s / phase.disk_p50_s for phase in found)
-    disk_ms = Spread.of(phase.disk_p50_s * 1000 for phase in found)
-    targets = (
-        at_most("0.86 ms p50 (idle machine)", p50.median, 0.86),
-        at_most("4.5 ms p99 (idle machine)", p99.median, 4.5),
-    )
-    details = {
-        "p99_ms": p99,
+    pairs = [(phase.p50_s * 1000, phase.disk_p50_s * 1000) for phase in found]
+    details = latency_details(found) | {
         "append_p50_ms": Spread.of(phase.append_p50_s * 1000 for phase in found),
         "ack_p50_ms": Spread.of(phase.ack_p50_s * 1000 for phase in found),
-        "disk_p50_ms": disk_ms,
-        "ratio": ratio,
     }
     what = f"append to delivery, 1 consumer that acks, {sizes.latency_events:,} events: p50"
-    against = Ratio(ratio.median, "fdatasync p50, ms", disk_ms.median)
-    return [Row("subscription-latency", what, "ms", p50, against, targets, details)]
+    row = compared("subscription-latency", what, "ms", pairs, "fdatasync p50, ms", **details)
+    return [row.at_most(0.86).must(at_most("p99 at most 4.5 ms", details["p99_ms"].median, 4.5))]
 
 
 async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
     """Append single events, each after the previous one has been delivered and acked. Runs in a child process."""
-    import shoal
-
     place = Path(directory)
     async with shoal.open(data_dir=place / "data") as store:
         await _delivered_s(store, "warm", _WARM_UP)
@@ -119,19 +116,6 @@ async def _delivered_s(
 # --- catching up
 
 
-class CatchUp(msgspec.Struct, frozen=True):
-    """The events per second, with one value per repetition.
-
-    `pages` is the baseline of plain reads. The other fields count delivered and acked events: `every` for one consumer
-    of all events, `of_type` for one consumer of one type, and `many` for fifty consumers.
-    """
-
-    pages: list[float]
-    every: list[float]
-    of_type: list[float]
-    many: list[float]
-
-
 class Selection(msgspec.Struct, frozen=True):
     """What one subscription selects, and how many events match."""
 
@@ -142,31 +126,24 @@ class Selection(msgspec.Struct, frozen=True):
 
 async def catch_up(bench: Bench) -> list[Row]:
     """Measure how fast one consumer, and fifty concurrent consumers, catch up with a full store."""
-    directory, events = bench.fresh("catch-up"), bench.sizes.catch_up_events
-    await call(type(None), fill_kinds, str(directory), events)
-    found = await call(CatchUp, catch_up_phases, str(directory), events)
-    bench.done_with(directory)
-    of_type = f"1 consumer of a type, {events // 2:,} events of {events:,}, each acked"
-    many = f"{2 * _OF_EACH} consumers at once, of {_OF_EACH} streams and {_OF_EACH} types: the sum"
+    events = bench.sizes.catch_up_events
+    with bench.scratch("catch-up") as directory:
+        await call(type(None), fill_kinds, str(directory), events)
+        phases = await call(list[list[float]], catch_up_phases, str(directory), events)
+
+    def row(name: str, what: str, column: int) -> Row:
+        pairs = [(phase[column], phase[0]) for phase in phases]
+        return compared(f"subscription-catch-up{name}", what, "events/s", pairs, "read_all in pages of 1,000")
+
     return [
-        _row("", f"1 consumer of all {events:,} events, each acked", found.every, found, 30_000),
-        _row("-type", of_type, found.of_type, found, 30_000),
-        _row("-50", many, found.many, found),
+        row("", f"1 consumer of all {events:,} events, each acked", 1).at_least(30_000).ratio_at_least(0.35),
+        row("-type", f"1 consumer of a type, {events // 2:,} events of {events:,}, each acked", 2).at_least(
+            30_000
+        ),
+        row(
+            "-50", f"{2 * _OF_EACH} consumers at once, of {_OF_EACH} streams and {_OF_EACH} types: the sum", 3
+        ),
     ]
-
-
-def _row(name: str, what: str, rates: list[float], found: CatchUp, must: float | None = None) -> Row:
-    rate, pages = Spread.of(rates), Spread.of(found.pages)
-    ratio = Spread.of(one / read for one, read in zip(rates, found.pages, strict=True))
-    return Row(
-        f"subscription-catch-up{name}",
-        what,
-        "events/s",
-        rate,
-        Ratio(ratio.median, "read_all in pages of 1,000", pages.median),
-        () if must is None else (at_least(f"{must:,.0f}/s", rate.median, must),),
-        {"ratio": ratio},
-    )
 
 
 async def fill_kinds(directory: str, events: int) -> None:
@@ -174,8 +151,6 @@ async def fill_kinds(directory: str, events: int) -> None:
 
     Runs in a child process.
     """
-    import shoal
-
     size = min(_BLOCK, events // _KINDS)
     async with shoal.open(data_dir=Path(directory)) as store:
         for start in range(0, events, size):
@@ -199,24 +174,20 @@ def _selections(events: int) -> list[Selection]:
     ]
 
 
-async def catch_up_phases(directory: str, events: int) -> CatchUp:
-    """Measure plain reads, a subscription to all events, a subscription to one type, and fifty subscriptions.
-
-    Runs in a child process.
-    """
-    import shoal
-
-    result = CatchUp([], [], [], [])
-    every = Selection("all", None, events)
-    of_type = Selection("event_type", COMMON_TYPE, events // 2)
+async def catch_up_phases(directory: str, events: int) -> list[list[float]]:
+    """Return each phase's rates of plain reads and of the three kinds of consumers. Runs in a child process."""
+    kinds = (
+        [Selection("all", None, events)],
+        [Selection("event_type", COMMON_TYPE, events // 2)],
+        _selections(events),
+    )
     async with shoal.open(data_dir=Path(directory)) as store:
         await _pages_rate(store, events)
-        for phase in range(PHASES):
-            result.pages.append(await _pages_rate(store, events))
-            result.every.append(await _delivered_rate(store, [every], f"every-{phase}"))
-            result.of_type.append(await _delivered_rate(store, [of_type], f"type-{phase}"))
-            result.many.append(await _delivered_rate(store, _selections(events), f"many-{phase}"))
-    return result
+        return [
+            [await _pages_rate(store, events)]
+            + [await _delivered_rate(store, kind, f"s{phase}-{at}") for at, kind in enumerate(kinds)]
+            for phase in range(PHASES)
+        ]
 
 
 async def _pages_rate(store: LocalStore, events: int) -> float:

@@ -2,187 +2,96 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import time
 from collections.abc import Iterator
-from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
 import msgspec
 
-from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.probe import mean_disk, probe_disk
+import shoal
+from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.load import Load, append_for
+from shoal_host.bench.harness.probe import Disk, mean_disk, probe_disk
 from shoal_host.bench.harness.processes import Loop, best_loop, run_on
 from shoal_host.bench.harness.rows import (
-    Ratio,
     Row,
     Spread,
-    Target,
-    at_least,
     at_most,
+    compared,
     latency_details,
-    percentile,
 )
-from shoal_host.bench.harness.workload import append_for, payload_json
+from shoal_host.bench.harness.workload import payload_json
 
-_WARM_UP_S: Final = 0.1
 _COMMIT_ROWS: Final = 5_000
 _COLUMNS: Final = ("position", "stream", "version", "type", "event_id", "own_id", "epoch_us", "data", "chain")
 
 
 class Phase(msgspec.Struct, frozen=True):
-    """The results of one timed run of durable appends.
+    """One timed run, the disk's speed around that time, and the rate including the time to close the store."""
 
-    `sustained` is the append rate including the time to close the store. Each `disk_` field is the mean of two disk
-    probes, one before the run and one after it.
-    """
-
-    rate: float
-    sustained: float
-    p50_s: float
-    p99_s: float
-    disk_rate: float
-    disk_p50_s: float
+    load: Load
+    disk: Disk
+    sustained: float = 0
 
 
 def append_phase(
-    directory: str, writers: int, batch: int, seconds: float, probe_s: float, loop: Loop
+    directory: str, writers: int, batch: int, seconds: float, probe_s: float, loop: Loop = "asyncio"
 ) -> Phase:
     """Append to a new store for `seconds`. Runs in a child process."""
-    return run_on(loop, _append_phase(Path(directory), writers, batch, seconds, probe_s))
+
+    async def append() -> tuple[Load, float]:
+        async with shoal.open(data_dir=Path(directory, "data")) as store:
+            done = await append_for(store, seconds, writers, batch, "stream")
+            closing = time.perf_counter()
+        events = done.requests * batch
+        return done, events / (events / done.rate + time.perf_counter() - closing)
+
+    before = probe_disk(Path(directory), probe_s)
+    done, sustained = run_on(loop, append())
+    return Phase(done, mean_disk(before, probe_disk(Path(directory), probe_s)), sustained)
 
 
-async def _append_phase(directory: Path, writers: int, batch: int, seconds: float, probe_s: float) -> Phase:
-    import shoal
-
-    async with shoal.open(data_dir=directory / "data") as store:
-        before = probe_disk(directory, probe_s)
-        await append_for(store, _WARM_UP_S, writers=writers, batch=batch, prefix="warm")
-        gc.collect()
-        began = time.perf_counter()
-        done = await append_for(store, seconds, writers=writers, batch=batch, prefix="stream")
-    closed_s = time.perf_counter() - began
-    disk = mean_disk(before, probe_disk(directory, probe_s))
-    return Phase(
-        done.events / done.seconds,
-        done.events / closed_s,
-        percentile(done.took_s, 50),
-        percentile(done.took_s, 99),
-        disk.rate,
-        disk.p50_s,
-    )
-
-
-async def phases(bench: Bench, writers: int, batch: int, *, loop: Loop = "asyncio") -> list[Phase]:
-    """Repeat a short append measurement several times, each time with a new store and a new process."""
-    sizes = bench.sizes
-    return await bench.run_phases(Phase, append_phase, writers, batch, sizes.phase_s, sizes.probe_s, loop)
+def rate_row(name: str, what: str, found: list[Phase], unit: str = "events/s", **details: Any) -> Row:
+    """Build a row that compares the rate of each phase with the rate of fdatasync."""
+    pairs = [(phase.load.rate, phase.disk.rate) for phase in found]
+    details |= latency_details([phase.load for phase in found])
+    return compared(name, what, unit, pairs, "fdatasync rate", **details)
 
 
 async def one_writer(bench: Bench) -> list[Row]:
     """Measure the append latency of one writer, with one event per append."""
-    found = await phases(bench, 1, 1)
-    extra_ms = Spread.of((phase.p50_s - phase.disk_p50_s) * 1000 for phase in found)
-    disk_ms = Spread.of(phase.disk_p50_s * 1000 for phase in found).median
-    ratio = Spread.of(phase.rate / phase.disk_rate for phase in found)
-    return [
-        Row(
-            "append-1",
-            "1 writer, 1 event per append: p50",
-            "ms",
-            Spread.of(phase.p50_s * 1000 for phase in found),
-            Ratio(ratio.median, "fdatasync rate", _disk_rate(found)),
-            (at_most(f"fdatasync p50 ({disk_ms:.3f} ms) + 0.2 ms", extra_ms.median, 0.2),),
-            {**_details(found), "disk_p50_ms": disk_ms, "over_disk_p50_ms": extra_ms},
-        )
-    ]
+    found = await bench.run_phases(Phase, append_phase, 1, 1, bench.sizes.phase_s, bench.sizes.probe_s)
+    row = rate_row("append-1", "1 writer, 1 event per append: p50", found, "ms")
+    extra_ms = Spread.of((phase.load.p50_s - phase.disk.p50_s) * 1000 for phase in found).median
+    row = msgspec.structs.replace(row, value=row.details["p50_ms"])
+    return [row.must(at_most("at most 0.2 ms above the p50 of fdatasync", extra_ms, 0.2))]
 
 
 async def many_writers(bench: Bench) -> list[Row]:
     """Measure the throughput of 64 writers, with one event per append."""
-    found = await phases(bench, 64, 1)
-    ratio = Spread.of(phase.rate / phase.disk_rate for phase in found)
-    rate = Spread.of(phase.rate for phase in found)
-    targets = (
-        at_least("35,000/s (idle 2-core machine)", rate.median, 35_000),
-        at_least("4x fdatasync rate", ratio.median, 4),
-    )
-    against = Ratio(ratio.median, "fdatasync rate", _disk_rate(found))
-    rows = [Row("append-64", "64 writers, 1 event", "events/s", rate, against, targets, _details(found))]
+    arguments = (64, 1, bench.sizes.phase_s, bench.sizes.probe_s)
+    found = await bench.run_phases(Phase, append_phase, *arguments)
+    rows = [rate_row("append-64", "64 writers, 1 event", found).at_least(35_000).ratio_at_least(4)]
     if best_loop() == "uvloop":
-        found = await phases(bench, 64, 1, loop="uvloop")
-        ratio = Spread.of(phase.rate / phase.disk_rate for phase in found)
-        rows.append(
-            Row(
-                "append-64-uvloop",
-                "the same on uvloop",
-                "events/s",
-                Spread.of(phase.rate for phase in found),
-                Ratio(ratio.median, "fdatasync rate", _disk_rate(found)),
-                details=_details(found),
-            )
-        )
+        found = await bench.run_phases(Phase, append_phase, *arguments, "uvloop")
+        rows.append(rate_row("append-64-uvloop", "the same on uvloop", found))
     return rows
 
 
-async def batch_100(bench: Bench) -> list[Row]:
-    """Measure the throughput of one writer, with 100 events per append."""
-    return [await _batched(bench, 100, 80_000)]
+async def batched(batch: int, least_rate: float, bench: Bench) -> list[Row]:
+    """Compare one writer's batches with raw SQLite inserts. Both rates include the time for SQLite's commits."""
+    pairs, seconds = [], bench.sizes.phase_s
+    for _ in range(bench.sizes.phases):
+        ours = await bench.run_job(Phase, append_phase, 1, batch, seconds, 0)
+        pairs.append((ours.sustained, await bench.run_job(float, raw_phase, seconds)))
+    name, what = f"append-batch-{batch}", f"1 writer, {batch:,} events per append"
+    row = compared(name, what, "events/s", pairs, "raw apsw, same rows and indexes")
+    return [row.at_least(least_rate).ratio_at_least(0.5)]
 
 
-async def batch_1000(bench: Bench) -> list[Row]:
-    """Measure the throughput of one writer, with 1,000 events per append."""
-    return [await _batched(bench, 1_000, 150_000)]
-
-
-async def _batched(bench: Bench, batch: int, must: float) -> Row:
-    """Compare batched appends with raw SQLite inserts. Both rates include the time for SQLite's commits."""
-    found: list[Phase] = []
-    raw: list[float] = []
-    seconds, probe_s = bench.sizes.phase_s, bench.sizes.probe_s
-    for _ in range(PHASES):  # alternate raw SQLite and shoal, so that both run under the same conditions
-        raw.append(await bench.run_job(float, raw_phase, seconds, 1))
-        found.append(await bench.run_job(Phase, append_phase, 1, batch, seconds, probe_s, "asyncio"))
-    rate = Spread.of(phase.rate for phase in found)
-    ratio = Spread.of(phase.sustained / other for phase, other in zip(found, raw, strict=True))
-    targets: tuple[Target, ...] = (
-        at_least(f"{must:,.0f}/s (idle 2-core machine)", rate.median, must),
-        at_least("half the rate of raw apsw, including the time to close", ratio.median, 0.5),
-    )
-    return Row(
-        f"append-batch-{batch}",
-        f"1 writer, {batch:,} events per append",
-        "events/s",
-        rate,
-        Ratio(ratio.median, "raw apsw, same rows and indexes", Spread.of(raw).median),
-        targets,
-        {
-            **_details(found),
-            "raw_apsw_rate": Spread.of(raw),
-            "raw_apsw_250_rows_a_statement": await bench.run_job(float, raw_phase, seconds, 250),
-        },
-    )
-
-
-def _details(found: list[Phase]) -> dict[str, Any]:
-    return {
-        "rate": Spread.of(phase.rate for phase in found),
-        "sustained_rate": Spread.of(phase.sustained for phase in found),
-        **latency_details(found),
-        "disk_rate": Spread.of(phase.disk_rate for phase in found),
-    }
-
-
-def _disk_rate(found: list[Phase]) -> float:
-    return Spread.of(phase.disk_rate for phase in found).median
-
-
-# --- raw SQLite
-
-
-def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
+def raw_phase(directory: str, seconds: float) -> float:
     """Measure the rows per second of plain inserts into the store's tables, with a commit every 5,000 rows.
 
     Building the rows is not timed, so the store cannot exceed this rate. WAL checkpoints are timed, as in the store.
@@ -194,17 +103,15 @@ def raw_phase(directory: str, seconds: float, rows_per_statement: int) -> float:
     connection = open_connection(Path(directory) / "raw.db", cache_bytes=8 * 1024 * 1024)
     migrate(connection, STORE_MIGRATIONS, "raw.db")
     connection.execute("PRAGMA wal_autocheckpoint=1000")
-    values = ",".join([f"({','.join('?' * len(_COLUMNS))})"] * rows_per_statement)
+    values = f"({','.join('?' * len(_COLUMNS))})"
     insert = f"INSERT INTO event ({','.join(_COLUMNS)}) VALUES {values}"  # noqa: S608 - made of constants
     took, done = 0.0, 0
     transactions = raw_rows()
     while took < seconds:
         rows = next(transactions)
-        starts = range(0, len(rows), rows_per_statement)
-        bindings = [tuple(chain.from_iterable(rows[at : at + rows_per_statement])) for at in starts]
         began = time.perf_counter()
         connection.execute("BEGIN")
-        connection.executemany(insert, bindings)
+        connection.executemany(insert, rows)
         connection.execute("COMMIT")
         took += time.perf_counter() - began
         done += len(rows)

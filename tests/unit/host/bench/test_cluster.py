@@ -9,9 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from shoal_host.bench.catalogue import CLUSTER, SCENARIOS
-from shoal_host.bench.harness.load import Append, Load, _converse, drive, post
+from shoal_host.bench.harness.load import Load, _converse, drive, post
+from shoal_host.bench.harness.probe import Disk
 from shoal_host.bench.harness.processes import program
-from shoal_host.bench.harness.rows import Row
+from shoal_host.bench.harness.rows import Ratio, Row
+from shoal_host.bench.harness.workload import Append
 from shoal_host.bench.scenarios.cluster import (
     comparison,
     disks,
@@ -21,6 +23,7 @@ from shoal_host.bench.scenarios.cluster import (
     outage_clients,
     outages,
 )
+from shoal_host.bench.scenarios.writes import Phase
 from shoal_host.local.cluster_layout import free_port
 from tests.support.fakes.tcp_server import tcp_server
 
@@ -37,31 +40,21 @@ def verdicts(row: Row) -> dict[str, bool]:
 
 
 def test_shoal_is_compared_with_each_rival_that_ran() -> None:
-    found = {
-        "cluster-http": [load(3_000), load(4_000), load(5_000)],
-        "cluster-connect": [load(900), load(1_000), load(1_100)],
-        "etcd": [load(2_000)] * 3,
-    }
-    http, connect, by_etcd, by_nats = comparison.rows(found, 1_000)
-    assert verdicts(http) == {"ahead of etcd": True}
-    assert verdicts(connect) == {"ahead of etcd": False}
-    assert http.ratio is not None
-    assert (http.ratio.value, http.ratio.to) == (4, "fdatasync rate")
-    assert by_etcd.ratio is not None
-    assert (by_etcd.ratio.value, by_etcd.ratio.reference) == (0.5, 4_000)
-    assert by_etcd.targets == ()
-    assert by_nats.problem == "not installed; pip install 'shoal[bench]'"
+    found = {"http": [load(4_000)], "connect": [load(1_000)], "etcd": [load(2_000)]}
+    rows = {row.name: row for row in comparison.rows(found)}
+    assert rows["cluster-http-etcd"].ratio == Ratio(2, "etcd, three members, 64 clients of aetcd", 2_000)
+    assert (rows["cluster-http-etcd"].met, rows["cluster-connect-etcd"].met) == (True, False)
+    assert "pip install 'shoal[bench]'" in str(rows["cluster-http"].problem)
 
 
-def test_rivals_are_compared_round_by_round() -> None:
-    """The machine was three times as fast in the last round, so rates are compared round by round."""
-    found = {
-        "cluster-http": [load(1_000), load(1_000), load(3_000)],
-        "cluster-connect": [load(1_000)] * 3,
-        "nats": [load(1_100), load(1_100), load(1_500)],
-    }
-    http = comparison.rows(found, 1_000)[0]
-    assert verdicts(http) == {"ahead of nats": False}
+def test_one_connection_is_compared_with_one_connection() -> None:
+    rates = {"http": 900, "connect": 900, "nats": 1_000, "connect-shared": 3_000, "nats-shared": 4_000}
+    rows = comparison.rows({name: [load(rate)] for name, rate in rates.items()})
+    assert [(row.ratio.value, row.met) for row in rows if row.ratio] == [
+        (0.9, False),
+        (0.9, True),
+        (0.75, False),
+    ]
 
 
 async def test_a_publish_is_retried_while_nats_processes_the_previous_message() -> None:
@@ -151,13 +144,13 @@ async def test_a_program_that_exits_is_reported_with_its_output(tmp_path: Path) 
 
 def test_an_appends_row_has_the_targets_of_its_shape() -> None:
     shape = embedded.Shape("cluster-leader-64", "leader", 64, 1, 12_000, 3)
-    done = [embedded.Done(rate, 0.001, 0.002, 4_000) for rate in (11_000, 12_500, 13_000)]
+    done = [Phase(load(rate), Disk(4_000, 0.001)) for rate in (11_000, 12_500, 13_000)]
     row = embedded.appends_row(shape, done)
     assert row.what == "three nodes, on the leader: 64 writers, 1 event per append"
-    assert verdicts(row) == {"12,000/s (idle 2-core machine)": True, "3x fdatasync rate": True}
+    assert verdicts(row) == {"at least 12,000 events/s": True, "at least 3x": True}
     assert verdicts(embedded.appends_row(shape, done[:1])) == {
-        "12,000/s (idle 2-core machine)": False,
-        "3x fdatasync rate": False,
+        "at least 12,000 events/s": False,
+        "at least 3x": False,
     }
 
 

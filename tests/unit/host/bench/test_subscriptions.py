@@ -58,7 +58,7 @@ async def test_latency(bench: Bench, tmp_path: Path) -> None:
 @pytest.mark.soak
 async def test_catching_up(bench: Bench, tmp_path: Path) -> None:
     name = "subscription-catch-up"
-    check(await subscriptions.catch_up(bench), tmp_path, {name: 1, f"{name}-type": 1, f"{name}-50": 0})
+    check(await subscriptions.catch_up(bench), tmp_path, {name: 2, f"{name}-type": 1, f"{name}-50": 0})
 
 
 @pytest.mark.soak

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
@@ -13,20 +13,19 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import msgspec
 
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.probe import Disk, probe_disk
+from shoal_host.bench.harness.load import append_for
+from shoal_host.bench.harness.probe import mean_disk, probe_disk
 from shoal_host.bench.harness.processes import on_best_loop
 from shoal_host.bench.harness.rows import (
-    Ratio,
     Row,
     Spread,
-    Target,
-    at_least,
-    at_most,
+    compared,
     latency_details,
     percentile,
 )
-from shoal_host.bench.harness.workload import append_for
+from shoal_host.bench.harness.workload import shape_label
 from shoal_host.bench.scenarios.cluster import shoal_nodes
+from shoal_host.bench.scenarios.writes import Phase, rate_row
 from shoal_host.local.children import discard
 
 if TYPE_CHECKING:
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 
 Side = Literal["leader", "follower"]
 _STORE: Final = "main"
-_WARM_UP_S: Final = 0.3
 _TIMEOUT_S: Final = 30
 _PAUSE_S: Final = 0.05
 _READS: Final = 300
@@ -54,15 +52,6 @@ class Shape(msgspec.Struct, frozen=True):
     must_rate: float | None
     must_ratio: float | None
 
-    @property
-    def what(self) -> str:
-        """The label of this workload in the report."""
-        side = "on the leader" if self.side == "leader" else "through a follower"
-        writers = f"{self.writers} writer{'' if self.writers == 1 else 's'}"
-        return (
-            f"three nodes, {side}: {writers}, {self.batch} event{'' if self.batch == 1 else 's'} per append"
-        )
-
 
 SHAPES: Final = (
     Shape("cluster-leader-1", "leader", 1, 1, None, 0.25),
@@ -72,15 +61,6 @@ SHAPES: Final = (
 )
 SIDES: Final[dict[Side, float]] = {"leader": 1.3, "follower": 2.3}
 """Maps each role to the maximum latency of a linearizable read, as a multiple of the round trip to a peer."""
-
-
-class Done(msgspec.Struct, frozen=True):
-    """The results of one run of appends. `disk_rate` is the mean of the fdatasync rates before and after the run."""
-
-    rate: float
-    p50_s: float
-    p99_s: float
-    disk_rate: float
 
 
 class Reads(msgspec.Struct, frozen=True):
@@ -96,7 +76,7 @@ class Reads(msgspec.Struct, frozen=True):
 class Found(msgspec.Struct, frozen=True):
     """The results of one repetition. `appends` is keyed by workload name, and `reads` by the member's role."""
 
-    appends: dict[str, Done]
+    appends: dict[str, Phase]
     reads: dict[Side, Reads]
 
 
@@ -137,47 +117,22 @@ async def rows(bench: Bench) -> list[Row]:
     return made + [reads_row(side, [one.reads[side] for one in found]) for side in SIDES]
 
 
-def appends_row(shape: Shape, found: list[Done]) -> Row:
+def appends_row(shape: Shape, found: list[Phase]) -> Row:
     """The result row for one append workload."""
-    rate = Spread.of(one.rate for one in found)
-    ratio = Spread.of(one.rate / one.disk_rate for one in found)
-    targets: list[Target] = []
-    if shape.must_rate is not None:
-        text = f"{shape.must_rate:,.0f}/s (idle 2-core machine)"
-        targets.append(at_least(text, rate.median, shape.must_rate))
-    if shape.must_ratio is not None:
-        targets.append(at_least(f"{shape.must_ratio:g}x fdatasync rate", ratio.median, shape.must_ratio))
-    disk = Spread.of(one.disk_rate for one in found)
-    details = {
-        "ratio": ratio,
-        **latency_details(found),
-        "disk_rate": disk,
-    }
-    against = Ratio(ratio.median, "fdatasync rate", disk.median)
-    return Row(shape.name, shape.what, "events/s", rate, against, tuple(targets), details)
+    side = "on the leader" if shape.side == "leader" else "through a follower"
+    row = rate_row(shape.name, f"three nodes, {side}: {shape_label(shape.writers, shape.batch)}", found)
+    return row.at_least(shape.must_rate).ratio_at_least(shape.must_ratio)
 
 
 def reads_row(side: Side, found: list[Reads]) -> Row:
     """Build the row that compares the median read latency on `side` with the median round trip to a peer."""
-    places = "on the leader" if side == "leader" else "on a follower"
-    trips = Spread.of(one.p50_s / one.trip_s for one in found)
-    must = SIDES[side]
-    return Row(
-        f"cluster-read-{side}",
-        f"three nodes, linearizable read {places}: p50",
-        "ms",
-        Spread.of(one.p50_s * 1000 for one in found),
-        Ratio(trips.median, "peer round trips (ms)", Spread.of(one.trip_s * 1000 for one in found).median),
-        (at_most(f"{must:g} peer round trips", trips.median, must),),
-        {
-            "round_trips": trips,
-            "p99_ms": Spread.of(one.p99_s * 1000 for one in found),
-            "without_quorum_p50_ms": Spread.of(one.unconfirmed_s * 1000 for one in found),
-        },
-    )
-
-
-# --- the job
+    what = f"three nodes, linearizable read on {'the leader' if side == 'leader' else 'a follower'}: p50"
+    pairs = [(one.p50_s * 1000, one.trip_s * 1000) for one in found]
+    details = latency_details(found) | {
+        "without_quorum_p50_ms": Spread.of(one.unconfirmed_s * 1000 for one in found)
+    }
+    row = compared(f"cluster-read-{side}", what, "ms", pairs, "peer round trips (ms)", **details)
+    return row.ratio_at_most(SIDES[side])
 
 
 @on_best_loop
@@ -186,7 +141,7 @@ async def phase(directory: str, seconds: float, probe_s: float) -> Found:
 
     Runs in a child process.
     """
-    appends: dict[str, Done] = {}
+    appends: dict[str, Phase] = {}
     reads: dict[Side, Reads] = {}
     place = Path(directory)
     places = await shoal_nodes.places(place)
@@ -197,20 +152,10 @@ async def phase(directory: str, seconds: float, probe_s: float) -> Found:
             reads[side] = await measure_reads(store, peer)
             for shape in SHAPES:
                 if shape.side == side:
-                    appends[shape.name] = await measure_appends(
-                        store, shape, seconds, lambda: probe_disk(place, probe_s)
-                    )
+                    before = probe_disk(place, probe_s)
+                    done = await append_for(store, seconds, shape.writers, shape.batch, shape.name)
+                    appends[shape.name] = Phase(done, mean_disk(before, probe_disk(place, probe_s)))
     return Found(appends, reads)
-
-
-async def measure_appends(store: LocalStore, shape: Shape, seconds: float, probe: Callable[[], Disk]) -> Done:
-    """Measure appends to an open store, whatever its role in the cluster."""
-    before = probe()
-    await append_for(store, _WARM_UP_S, writers=shape.writers, batch=shape.batch, prefix=f"warm-{shape.name}")
-    done = await append_for(store, seconds, writers=shape.writers, batch=shape.batch, prefix=shape.name)
-    disk_rate = (before.rate + probe().rate) / 2
-    took = done.took_s
-    return Done(done.events / done.seconds, percentile(took, 50), percentile(took, 99), disk_rate)
 
 
 async def measure_reads(store: LocalStore, peer: Peer) -> Reads:

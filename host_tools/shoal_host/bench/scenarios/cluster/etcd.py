@@ -13,9 +13,9 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
-from shoal_host.bench.harness.load import Append, Load, drive
+from shoal_host.bench.harness.load import Load, drive
 from shoal_host.bench.harness.processes import on_best_loop, program
-from shoal_host.bench.harness.workload import payload_json
+from shoal_host.bench.harness.workload import Append, payload_json
 from shoal_host.local.cluster_layout import free_ports
 
 NODES: Final = 3

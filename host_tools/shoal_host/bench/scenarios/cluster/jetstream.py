@@ -16,13 +16,11 @@ import psutil
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER
 from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.load import Load
+from shoal_host.bench.harness.load import WRITERS, Load, append_for
 from shoal_host.bench.harness.processes import call, first_line_after_s, on_best_loop, shoald
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most
-from shoal_host.bench.harness.workload import append_for
 from shoal_host.bench.scenarios import backup
 from shoal_host.bench.scenarios.cluster import embedded, nats, outages, shoal_nodes
-from shoal_host.bench.scenarios.cluster.comparison import CONNECTIONS
 from shoal_host.local.children import discard, poll
 from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import Place, free_port, jetstream_options
@@ -82,8 +80,8 @@ async def embedded_rates(directory: str, urls: list[str], port: int, seconds: fl
         async with nats.publisher(port) as publish:
             single = [
                 (
-                    await rate(store, CONNECTIONS, 1, n),
-                    (await load.drive([publish] * CONNECTIONS, seconds)).rate,
+                    await rate(store, WRITERS, 1, n),
+                    (await load.drive([publish] * WRITERS, seconds)).rate,
                 )
                 for n in range(PHASES)
             ]
@@ -96,10 +94,7 @@ async def embedded_rates(directory: str, urls: list[str], port: int, seconds: fl
 
 
 async def _append_rate(seconds: float, store: LocalStore, writers: int, batch: int, phase: int) -> float:
-    append = partial(append_for, store, writers=writers, batch=batch)
-    await append(min(load.WARM_UP_S, seconds), prefix=f"warm-{batch}-{phase}")
-    done = await append(seconds, prefix=f"measured-{batch}-{phase}")
-    return done.events / done.seconds
+    return (await append_for(store, seconds, writers, batch, f"measured-{batch}-{phase}")).rate
 
 
 @asynccontextmanager
@@ -123,7 +118,7 @@ async def http(bench: Bench) -> list[Row]:
 
     async def rate(places: list[Place], prefix: str) -> float:
         ports = shoal_nodes.ports_of(places)
-        return (await call(Load, load.run_load, ports, CONNECTIONS, seconds, prefix)).rate
+        return (await call(Load, load.run_load, ports, WRITERS, seconds, prefix)).rate
 
     async with (
         nats.running(directory) as servers,
@@ -144,7 +139,7 @@ async def _cpu_row(cluster: LocalCluster, servers: NatsServers, seconds: float, 
     brokers = [psutil.Process(server.process.pid) for server in servers.servers if server.process]
     ports = shoal_nodes.ports_of(list(cluster.places))
     before = [sum(process.cpu_times()[:2]) for process in nodes + brokers]
-    sent = await call(Load, load.run_sites, ports, CONNECTIONS, seconds, batch)
+    sent = await call(Load, load.run_sites, ports, WRITERS, seconds, batch)
     used_us = [
         (sum(process.cpu_times()[:2]) - earlier) * 1e6 / (sent.requests * batch)
         for process, earlier in zip(nodes + brokers, before, strict=True)

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from shoal.errors import ShoalError
-from shoal_host.bench.harness.load import Append, Load, drive
+from shoal_host.bench.harness.load import WRITERS, Load, drive
 from shoal_host.bench.harness.processes import JobFailed, on_best_loop
-from shoal_host.bench.harness.workload import payload_json
+from shoal_host.bench.harness.workload import Append, payload_json
 from shoal_host.local.nats_servers import NatsServers
 
 NODES: Final = 3
@@ -92,16 +92,16 @@ async def _make_stream(port: int) -> None:
 
 @on_best_loop
 async def run_load(ports: list[int], connections: int, seconds: float, prefix: str) -> Load:
-    """Generate append load on NATS, with one subject per client. Runs in a child process."""
+    """Spread the writers, each with its own subject, over `connections` clients. Runs in a child process."""
     import nats
 
     async with AsyncExitStack() as stack:
-        appends = []
+        clients = []
         for number in range(connections):
             client = await nats.connect(f"nats://127.0.0.1:{ports[number % len(ports)]}")
             stack.push_async_callback(client.close)
-            jetstream = client.jetstream(timeout=_READY_S)
-            appends.append(_writer(jetstream, f"{_STREAM}.{prefix}-{number}"))
+            clients.append(client.jetstream(timeout=_READY_S))
+        appends = [_writer(clients[at % connections], f"{_STREAM}.{prefix}-{at}") for at in range(WRITERS)]
         return await drive(appends, seconds)
 
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from shoal.errors import ShoalError
-from shoal_host.bench.scenarios.cluster.shoal_nodes import writer
+from shoal_host.bench.harness.workload import writer
 
 if TYPE_CHECKING:
     from shoal.client import RemoteStore

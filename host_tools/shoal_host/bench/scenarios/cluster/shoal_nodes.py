@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import shoal
 from shoal.errors import ShoalError
-from shoal.types import NO_STREAM
-from shoal_host.bench.harness.load import Append, Load, drive
+from shoal_host.bench.harness.load import WRITERS, Load, drive
 from shoal_host.bench.harness.processes import JobFailed, on_best_loop
-from shoal_host.bench.harness.workload import new_events
+from shoal_host.bench.harness.workload import writer
 from shoal_host.local.children import discard
 from shoal_host.local.cluster_layout import Options, Place, cluster_options, places_on_free_ports
 
 if TYPE_CHECKING:
-    from shoal.client import RemoteStore
     from shoal_host.local.cluster import LocalCluster
 
 
@@ -51,29 +49,9 @@ def ports_of(layout: list[Place]) -> list[int]:
 
 
 @on_best_loop
-async def run_connect(urls: list[str], clients: int, seconds: float, prefix: str) -> Load:
-    """Generate append load through `shoal.connect`, with one node and one stream per writer.
-
-    Runs in a child process.
-    """
-    import shoal
-
+async def run_connect(ports: list[int], clients: int, seconds: float, prefix: str) -> Load:
+    """Spread the writers over `clients` of `shoal.connect`, each given one node. Runs in a child process."""
     async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(shoal.connect(urls[number % len(urls)]))
-            for number in range(clients)
-        ]
-        return await drive([writer(store, f"{prefix}-{at}") for at, store in enumerate(stores)], seconds)
-
-
-def writer(store: RemoteStore, stream_id: str, on_ack: Callable[[], None] | None = None) -> Append:
-    """Return a function that appends one event, with the previous append's result as the expected version."""
-    numbers, version = count(), NO_STREAM
-
-    async def append() -> None:
-        nonlocal version
-        version = int(await store.streams.append(stream_id, version, new_events(next(numbers), 1)))
-        if on_ack is not None:
-            on_ack()
-
-    return append
+        urls = [f"http://127.0.0.1:{ports[number % len(ports)]}" for number in range(clients)]
+        stores = [await stack.enter_async_context(shoal.connect(url)) for url in urls]
+        return await drive([writer(stores[at % clients], f"{prefix}-{at}") for at in range(WRITERS)], seconds)
