@@ -59,6 +59,15 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session", autouse=True)
+def shortcut_unless_disabled() -> Iterator[None]:
+    """With SHOAL_NO_SHORTCUT=1, nodes in this process handle every append by the ordinary path."""
+    with pytest.MonkeyPatch.context() as patch:
+        if os.environ.get("SHOAL_NO_SHORTCUT") == "1":
+            patch.setattr("shoal.http.service._DIRECT_BYTES", -1)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
 def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
     """Raise BlockingError when shoal makes a blocking file, lock or socket call on a running event loop."""
     with blockbuster_ctx(scanned_modules=OURS) as blockbuster:

@@ -96,6 +96,22 @@ SETS: Final = (
         expected_s=120,
     ),
     LongSet(
+        "no-shortcut",
+        1,
+        "the tests of contracts, HTTP and access without the shortcut for appends",
+        (
+            *(
+                "tests/contract",
+                "tests/integration/http",
+                "tests/integration/access",
+                "tests/integration/limits",
+            ),
+            *("tests/fuzz/test_http_bodies.py", "-m", "not soak", "-k", "not test_append_shortcut"),
+        ),
+        {"SHOAL_NO_SHORTCUT": "1"},
+        expected_s=120,
+    ),
+    LongSet(
         "kills",
         1,
         "nodes and consumers killed under load",

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import functools
 import logging
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from itertools import chain
 from typing import Any, Final
 
-from aiohttp import hdrs, web
+import msgspec
+from aiohttp import StreamReader, hdrs, web
+from aiohttp.http import RawRequestMessage
 
 from shoal.base.address import is_loopback, split_address
-from shoal.config import Config, valid_store_name
+from shoal.config import DEFAULT_STORE, Config, valid_store_name
 from shoal.errors import ConfigError, InvalidRequest, ShoalError
 from shoal.http import openapi
 from shoal.http.page import PAGE_PATH, page_file
 from shoal.http.protocol import negotiation, params, preconditions, problems
-from shoal.http.protocol.auth import ACCESS, EVERYTHING, Authenticator, Tokens, decode_access
-from shoal.http.protocol.connections import Connection
+from shoal.http.protocol.auth import ACCESS, EVERYTHING, Access, Authenticator, Tokens, decode_access
+from shoal.http.protocol.browser_guard import RequestHead
+from shoal.http.protocol.connections import Connection, Handler
 from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, ServedNode
 from shoal.http.protocol.pacing import Paced
 from shoal.http.protocol.params import ReadQuery
@@ -45,7 +49,7 @@ from shoal.http.single_node import SingleNode
 from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.payload import check_stream_id
 from shoal.store.local import LocalStore
-from shoal.types import MAX_VERSION
+from shoal.types import JSON, MAX_VERSION
 
 ROUTES: Final[tuple[Route[Any], ...]] = tuple(
     chain(
@@ -83,6 +87,18 @@ _KNOWN_PATHS: Final = 1024
 _CACHED_CHARS: Final = 200
 """Longer paths and queries are not cached, so that the caches stay small."""
 _parse_cached: Final[Callable[[Any, str], Any]] = functools.lru_cache(maxsize=256)(params.parse)
+_STREAM_PATH: Final = re.compile(r"/v1(?:/stores/[^/]+)?/streams/[^/]+").fullmatch
+_DIRECT_BYTES: Final = 32 * 1024
+_USUAL_HEADERS: Final = frozenset(
+    {
+        *("host", "authorization", "content-type", "content-length", "accept", HISTORY.lower()),
+        *("accept-encoding", "connection", "user-agent"),
+    }
+)
+"""The headers that `append_directly` evaluates, and those that do not affect an append."""
+
+_Admitted = tuple[Route[Any], Mapping[str, str], Access]
+"""A request's route, the ids in its path, and the streams that it may use."""
 
 _log = logging.getLogger(__name__)
 
@@ -106,6 +122,10 @@ class Service:
         self._router = Router(ROUTES)
         self._influx = influxdb.InfluxApi(self.context, now_ms)
         self._limits = config.limits
+        # With allowed origins, every response needs CORS headers, which only `handle` adds.
+        self._direct_bytes = (
+            -1 if config.http.allowed_origins else min(_DIRECT_BYTES, config.limits.body_bytes)
+        )
         self._known: dict[tuple[str, str], tuple[Route[Any], Mapping[str, str]]] = {}
 
     def handle_forwarded(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
@@ -127,28 +147,59 @@ class Service:
             elif path in influxdb.METHODS and not forwarded:
                 response = await self._influx.handle(request, path, query)
             else:
-                call = await self._admit(request, path, forwarded=forwarded)
+                call = Call(self.context, request, *await self._admit(request, path, forwarded=forwarded))
                 response = await self._respond(call, call.route, query, forwarded=forwarded)
         except ShoalError as error:
-            # A ConfigError is not logged here, because the authenticator has already logged it.
-            if problems.status_of(error) == 500 and not isinstance(error, ConfigError):
-                _log.error("%s %s failed", request.method, path, exc_info=error)
-            elif request.writer.output_size > 0:
-                _log.warning("the response to %s %s is truncated: %s", request.method, path, error)
-            if request.writer.output_size > 0:
-                raise ConnectionResetError("the response is truncated") from error
-            if path in influxdb.METHODS:
-                response = influxdb.error_response(path, error)
-            else:
-                response = problems.respond(error, preconditions.status_of(request, error))
+            response = _problem(request, path, error)
+        return self._complete(request, call, response)
+
+    async def append_directly(self, message: RawRequestMessage, body: StreamReader) -> bytes | Handler:
+        """Return the encoded response to a usual append. Implements `Shortcut`.
+
+        Any other request is left to `handle`, and so is an append that is refused before its body is read.
+        """
+        context, headers = self.context, message.headers
+        path, _, raw_query = message.path.partition("?")
+        if message.method != "POST" or body.total_bytes > self._direct_bytes or not _STREAM_PATH(path):
+            return self.handle
+        names = set(map(str.lower, headers))
+        if len(names) != len(headers) or not names <= _USUAL_HEADERS:
+            return self.handle
+        try:
+            route, ids, access = await self._admit(message, path, forwarded=False)
+            query = _parse(route.query, raw_query)
+            store = context.node.store(ids.get("store", DEFAULT_STORE))
+            sent = negotiation.body_type(headers.get(hdrs.CONTENT_TYPE))
+            wanted = negotiation.response_type(headers.get(hdrs.ACCEPT), route.offers)
+        except Exception:  # noqa: BLE001 - nothing has changed yet, so `handle` meets the same error and reports it
+            return self.handle
+        if sent != JSON or wanted != JSON or (HISTORY in headers and headers[HISTORY] != store.history):
+            return self.handle
+        try:
+            return await append.append_json(context, store, ids["stream_id"], query, path, body.read_nowait())
+        except Exception as error:  # noqa: BLE001 - `_failed` reports it
+            return functools.partial(self._failed, error, path, (route, ids, access))
+
+    async def _failed(
+        self, error: Exception, path: str, admitted: _Admitted, request: web.BaseRequest
+    ) -> web.StreamResponse:
+        """Respond to an append that failed in `append_directly`. The append must not be tried again."""
+        if not isinstance(error, ShoalError):
+            raise error
+        return self._complete(request, Call(self.context, request, *admitted), _problem(request, path, error))
+
+    def _complete(
+        self, request: web.BaseRequest, call: Call | None, response: web.StreamResponse
+    ) -> web.StreamResponse:
+        """Add the headers that all responses share, and count the response."""
         if call is not None:
             call.complete(response)
         else:
-            browsers.share(request, response)
+            self.context.browsers.share(request, response)
         self.context.requests[response.status] += 1
         return response
 
-    async def _admit(self, request: web.BaseRequest, path: str, *, forwarded: bool) -> Call:
+    async def _admit(self, request: RequestHead, path: str, *, forwarded: bool) -> _Admitted:
         """Find the route of a request, authorize the request, and decode the ids in its path.
 
         Raises NotFound, Unauthorized, Forbidden, InvalidRequest.
@@ -174,7 +225,7 @@ class Service:
             access.check(ids["stream_id"])
         elif route.all_streams:
             access.check_unlimited("this")
-        return Call(context, request, route, ids, access)
+        return route, ids, access
 
     async def _respond(
         self, call: Call, route: Route[Any], raw_query: str, *, forwarded: bool
@@ -183,7 +234,7 @@ class Service:
         preconditions.check_known(request, route.headers)
         if route.by_leader and context.leader_proxy is not None and not (forwarded or context.node.leads):
             return await context.leader_proxy.forward(call)
-        query = (_parse_cached if len(raw_query) <= _CACHED_CHARS else params.parse)(route.query, raw_query)
+        query = _parse(route.query, raw_query)
         read = query if isinstance(query, ReadQuery) else None
         # Only a request that changes nothing may be cancelled at any point.
         if (read is not None or route.handler in _READING) and isinstance(request.protocol, Connection):
@@ -223,6 +274,24 @@ class Service:
                     pointer="store",
                 )
         return ids
+
+
+def _parse(struct: type[msgspec.Struct], raw_query: str) -> Any:
+    return (_parse_cached if len(raw_query) <= _CACHED_CHARS else params.parse)(struct, raw_query)
+
+
+def _problem(request: web.BaseRequest, path: str, error: ShoalError) -> web.StreamResponse:
+    """Return the response for an error. Raises ConnectionResetError if another response is partly sent."""
+    # A ConfigError is not logged here, because the authenticator has already logged it.
+    if problems.status_of(error) == 500 and not isinstance(error, ConfigError):
+        _log.error("%s %s failed", request.method, path, exc_info=error)
+    elif request.writer.output_size > 0:
+        _log.warning("the response to %s %s is truncated: %s", request.method, path, error)
+    if request.writer.output_size > 0:
+        raise ConnectionResetError("the response is truncated") from error
+    if path in influxdb.METHODS:
+        return influxdb.error_response(path, error)
+    return problems.respond(error, preconditions.status_of(request, error))
 
 
 async def _require_history(call: Call, in_query: str | None) -> None:

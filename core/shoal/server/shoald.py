@@ -160,6 +160,7 @@ class Shoald:
         stack.callback(self._trimmer.close)
         self._connections = Connections(
             self._service.handle,
+            shortcut=self._service.append_directly,
             served=self._trimmer.served,
             limit=config.http.max_connections,
             header_timeout_s=config.http.header_timeout_ms / 1000,

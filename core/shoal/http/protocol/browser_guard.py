@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Final
 
 from aiohttp import web
+from aiohttp.http import RawRequestMessage
 
 from shoal.base.address import is_loopback
 from shoal.errors import Forbidden
@@ -24,6 +25,9 @@ _REQUEST_METHOD: Final = "Access-Control-Request-Method"
 _EXPOSED: Final = "ETag, Link, Location, Retry-After, Shoal-History, Shoal-Node, Shoal-Position, Shoal-Role"
 _PREFLIGHT_S: Final = 600
 
+RequestHead = web.BaseRequest | RawRequestMessage
+"""A request, of which only the method and the headers are used."""
+
 
 class Browsers:
     """Checks the headers that only browsers send. Requests without these headers are allowed."""
@@ -32,7 +36,7 @@ class Browsers:
         self._hosts = frozenset(hosts)
         self._origins = frozenset(origins)
 
-    def check_host(self, request: web.BaseRequest) -> None:
+    def check_host(self, request: RequestHead) -> None:
         """Raise Forbidden if the `Host` header is neither local nor allowed. Used only on nodes without tokens."""
         for host in request.headers.getall("Host", []):
             if not _is_own(host, self._hosts):
@@ -41,7 +45,7 @@ class Browsers:
                     "use localhost or 127.0.0.1, add the name to http.allowed_hosts, or create a token"
                 )
 
-    def check(self, request: web.BaseRequest) -> None:
+    def check(self, request: RequestHead) -> None:
         """Check a request to a node without tokens. Raises Forbidden if a page of another site may have sent it."""
         self.check_host(request)
         headers = request.headers

@@ -5,6 +5,8 @@ aiohttp only has a timeout for idle connections. This module adds two rules (`bo
 - A request's head (request line and headers) must fit `_HEAD_BYTES` and arrive within the header timeout. The timeout
   starts at the head's first byte, or on connect for the first request.
 - A client must keep reading its response, unless the response is live (server-sent events).
+
+For speed, a connection handles successive requests in one task, and offers each to a `Shortcut` first.
 """
 
 from __future__ import annotations
@@ -14,9 +16,10 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final, cast
+from functools import partial
+from typing import Any, Final, TypeGuard, cast
 
-from aiohttp import web
+from aiohttp import HttpVersion11, StreamReader, web
 from aiohttp.http import RawRequestMessage, StreamWriter
 
 from shoal import errors
@@ -42,8 +45,16 @@ _SETTINGS: Final[dict[str, Any]] = {
     "max_headers": 100,
     "auto_decompress": False,
 }
+_STAYS_OPEN: Final = web.StreamResponse()
+"""Tells aiohttp that the connection stays open after a response that has already been sent."""
+_STAYS_OPEN._keep_alive = True  # noqa: SLF001 - there is no setter
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+Shortcut = Callable[[RawRequestMessage, StreamReader], Awaitable[bytes | Handler]]
+"""Handles a complete request without aiohttp's objects for requests and responses, which are slow to build.
+
+It returns the encoded response, or else the handler that must create the response.
+"""
 
 _log = logging.getLogger(__name__)
 
@@ -62,9 +73,10 @@ class Connections(web.Server):
         header_timeout_s: float,
         stall_s: float = _STALL_S,
         served: Callable[[int], None] = lambda _size: None,
+        shortcut: Shortcut | None = None,
     ) -> None:
-        super().__init__(self._respond, **_SETTINGS)
-        self._handler = handler
+        super().__init__(partial(self._respond, handler), **_SETTINGS)
+        self._shortcut = shortcut
         self._served = served
         self.limit = limit
         self.header_timeout_s = header_timeout_s
@@ -82,28 +94,48 @@ class Connections(web.Server):
         for connection in self.connections:
             if isinstance(connection, Connection) and connection.idle:
                 connection.force_close()
-        if self._in_flight:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self._in_flight:
+                    self._drained.clear()
                     await self._drained.wait()
         await self.shutdown(_LINGER_S)
 
-    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def try_shortcut(
+        self, connection: Connection, message: RawRequestMessage, body: StreamReader
+    ) -> Handler | None:
+        """Respond by the shortcut and return None, or return the handler that must create the response."""
+        if self._shortcut is None:
+            return self.request_handler
+        self._in_flight += 1
+        try:
+            result = await self._shortcut(message, body)
+        finally:
+            self._finished()
+        if not isinstance(result, bytes):
+            return partial(self._respond, result)
+        connection.send(result, close=self._drained is not None)
+        return None
+
+    async def _respond(self, handler: Handler, request: web.BaseRequest) -> web.StreamResponse:
         connection = request.protocol
         if not isinstance(connection, Connection):
             raise TypeError("the connection was not created by this server")
         self._in_flight += 1
         try:
-            response = await self._handler(request)
+            response = await handler(request)
             connection.responded(request, response)
             if self._drained is not None:
                 response.force_close()
             return response
         finally:
-            self._in_flight -= 1
             self._served(max(request.content.total_bytes, request.writer.output_size))
-            if self._drained is not None and not self._in_flight:
-                self._drained.set()
+            self._finished()
+
+    def _finished(self) -> None:
+        self._in_flight -= 1
+        if self._drained is not None and not self._in_flight:
+            self._drained.set()
 
     def __call__(self) -> web.RequestHandler:
         """Create the asyncio protocol for a new connection."""
@@ -207,12 +239,20 @@ class Connection(web.RequestHandler):
         aiohttp would start a task for each request, which is slow. All other requests are left in aiohttp's queue:
         pipelined and invalid ones, upgrades, and those whose body is still arriving.
         """
-        loop, messages, task = self._loop, self._messages, asyncio.current_task()
+        loop, messages, task, guard = self._loop, self._messages, request.task, self._guard
+        message, body = request._message, request.content  # noqa: SLF001 - the public name is deprecated
+        if not _is_whole(message, body):
+            return await super()._handle_request(request, start_time, request_handler)
         while True:
-            response, reset = await super()._handle_request(request, start_time, request_handler)
-            stays_open = response.keep_alive and not (reset or self._close or self._force_close)
-            if messages or not stays_open or self._request_count != self._responses:
-                return response, reset
+            if (handler := await guard.try_shortcut(self, message, body)) is not None:
+                request = web.BaseRequest(message, body, self, StreamWriter(self, loop), task, loop)
+                response, reset = await super()._handle_request(request, start_time, handler)
+                if reset or not response.keep_alive:
+                    return response, reset
+            elif self.writing_paused:
+                await self.writable()
+            if messages or self._close or self._force_close:
+                return _STAYS_OPEN, False
             self._next_keepalive_close_time = close_at = self._time() + _KEEPALIVE_S
             if self._keepalive_handle is None:
                 self._keepalive_handle = loop.call_at(close_at, self._process_keepalive)
@@ -221,13 +261,22 @@ class Connection(web.RequestHandler):
                 await self._waiter
             finally:
                 self._waiter = None
-            message, body = messages[0]
-            usual = isinstance(message, RawRequestMessage) and not message.upgrade and body.is_eof()
-            if not usual or len(messages) > 1 or self._parser is None:
-                return response, reset
+            following, body = messages[0]
+            if len(messages) > 1 or self._parser is None or not _is_whole(following, body):
+                return _STAYS_OPEN, False
+            message = following
             messages.clear()
             self._parser.message_consumed()
-            request = web.BaseRequest(message, body, self, StreamWriter(self, loop), task, loop)
+
+    def send(self, response: bytes, *, close: bool) -> None:
+        """Send an encoded response, unless the client has disconnected."""
+        self._responses += 1
+        if close:
+            response = response.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
+        if self.transport is not None and not self.transport.is_closing():
+            self.transport.write(response)
+        if close:
+            self.force_close()
 
     def resume_reading(self, resume_parser: bool = True) -> None:  # noqa: FBT001, FBT002 - inherited signature
         """Resume reading only if it was paused. aiohttp calls this after every body, and the base method is slow."""
@@ -344,6 +393,16 @@ class Connection(web.RequestHandler):
             self.transport.abort()
         else:
             self._stall_timer = self._loop.call_later(self._guard.stall_s, self._check_stall, unsent)
+
+
+def _is_whole(message: object, body: StreamReader) -> TypeGuard[RawRequestMessage]:
+    """Whether a valid HTTP/1.1 request has arrived completely, and its connection may carry further requests."""
+    return (
+        isinstance(message, RawRequestMessage)
+        and message.version == HttpVersion11
+        and not (message.should_close or message.upgrade)
+        and body.is_eof()
+    )
 
 
 def _limit_unsent(transport: asyncio.Transport) -> None:

@@ -34,13 +34,18 @@ class Reply(web.StreamResponse):
         transport = connection.transport
         if transport is None or transport.is_closing():
             raise ConnectionResetError("the client disconnected before the response was sent")
-        lines = "\r\n".join(map(": ".join, self._headers.items()))
-        head = f"{_STATUS_LINES[self._status]}{lines}\r\nContent-Length: {len(body)}\r\nDate: {_date.now()}\r\n\r\n"
-        transport.write(head.encode("ascii") + body)
+        transport.write(encode(self._status, self._headers, body))
         self._keep_alive = self._eof_sent = True
         if connection.writing_paused:
             await request.writer.drain()
         return None
+
+
+def encode(status: int, headers: Mapping[str, str], body: bytes) -> bytes:
+    """Encode a response. The rules of `Reply` apply to `headers`."""
+    lines = "\r\n".join(map(": ".join, headers.items()))
+    head = f"{_STATUS_LINES[status]}{lines}\r\nContent-Length: {len(body)}\r\nDate: {_date.now()}\r\n\r\n"
+    return head.encode("ascii") + body
 
 
 class _Date:

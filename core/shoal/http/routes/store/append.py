@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import binascii
 from base64 import b64decode
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Annotated, Any, Final, Generic, NoReturn, TypeVar
 
 import msgspec
@@ -26,10 +26,10 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.http.formats import responses
-from shoal.http.protocol import bodies, negotiation, params, preconditions
+from shoal.http.protocol import bodies, direct_response, negotiation, params, preconditions
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.bodies import LARGE_BYTES
-from shoal.http.protocol.context import HISTORY, Call
+from shoal.http.protocol.context import HISTORY, Call, Context
 from shoal.http.protocol.direct_response import Reply
 from shoal.http.protocol.params import ExpectedVersion, Position, ReuseIds, SkipKnown, Text
 from shoal.http.protocol.routing import Body, Response, Route
@@ -45,10 +45,12 @@ from shoal.model.machine.payload import (
     refuse_repeated_ids,
 )
 from shoal.store.common.checks import check_event_count, check_writes
+from shoal.store.local import LocalStore
 from shoal.types import (
     ANY_VERSION,
     CBOR,
     JSON,
+    AppendedMany,
     Condition,
     Limits,
     NewEvent,
@@ -165,6 +167,8 @@ class AppendManyQuery(msgspec.Struct, frozen=True):
 _decode_list = msgspec.json.Decoder(list[SentEvent]).decode
 _decode_object = msgspec.json.Decoder(SentEvents[SentEvent]).decode
 _encode = msgspec.json.Encoder().encode
+_Outcome = tuple[int, dict[str, str], responses.Appended]
+"""The status, headers and body of the response to an append."""
 _Sent = Sequence[SentEvent | SentValue]
 _Writes = SentWrites[SentEvent] | SentWrites[SentValue]
 
@@ -179,30 +183,57 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     else:
         ids = context.ids_for_a_thread()
         events, body = await context.bodies.in_thread(_events, raw, content_type, context.limits, ids)
+    store, path = call.store, call.request.raw_path.partition("?")[0]
+    appending = _submit(store, stream_id, query, events, body, preconditions.expected_by_header(call), path)
+    del raw, events, body  # frees the memory of a large body while the append waits
+    status, headers, result = await appending
+    if call.media != JSON:
+        return call.respond(result, status=status, headers=headers | {"Content-Type": call.media})
+    return Reply(status, _encode(result), headers)
+
+
+async def append_json(
+    context: Context, store: LocalStore, stream_id: str, query: AppendQuery, path: str, raw: bytes
+) -> bytes:
+    """Like `append`, for a small JSON body without precondition headers. Returns the encoded HTTP response."""
+    events, body = _events(raw, JSON, context.limits, context.ids)
+    status, headers, result = await _submit(store, stream_id, query, events, body, None, path)
+    context.requests[status] += 1
+    return direct_response.encode(status, headers, _encode(result))
+
+
+def _submit(
+    store: LocalStore,
+    stream_id: str,
+    query: AppendQuery,
+    events: list[ProposedEvent],
+    body: SentEvents[Any],
+    expected_by_header: int | None,
+    path: str,
+) -> Awaitable[_Outcome]:
+    """Combine the options of the query, the body and the headers, and submit the append. Raises InvalidRequest."""
     expected = preconditions.one_expectation(
-        query.expected_version, body.expected_version, preconditions.expected_by_header(call)
+        query.expected_version, body.expected_version, expected_by_header
     )
-    write = Write(stream_id, expected, events)
     reuse_ids = (_given_once("reuse_ids", query.reuse_ids, body.reuse_ids),)
     skip_known = bool(_given_once("skip_known", query.skip_known, body.skip_known))
-    del raw, events, body  # frees the memory of a large body while the append waits
-    store = call.store
-    many = await store.streams.append_proposed([write], reuse_ids=reuse_ids, skip_known=skip_known)
-    appended = many.results[0]
-    version = int(appended)
-    headers = {"ETag": f'"{version}"', "Content-Type": JSON, HISTORY: store.history}
-    new = bool(write.events) and not appended.duplicate
-    if new:
-        headers["Location"] = f"{call.request.raw_path.partition('?')[0]}/{appended.first_version}"
+    write = Write(stream_id, expected, events)
+    appending = store.streams.append_proposed([write], reuse_ids=reuse_ids, skip_known=skip_known)
+    return _outcome(appending, store, write, path, skip_known=skip_known)
+
+
+async def _outcome(
+    appending: Awaitable[AppendedMany], store: LocalStore, write: Write, path: str, *, skip_known: bool
+) -> _Outcome:
+    appended = (await appending).results[0]
+    version, first, duplicate = int(appended), appended.first_version, appended.duplicate
     skipped = appended.skipped if skip_known else UNSET
-    result = responses.Appended(
-        stream_id, appended.first_version, version, appended.position, appended.duplicate, skipped
-    )
-    if call.media != JSON:
-        return call.respond(
-            result, status=201 if new else 200, headers=headers | {"Content-Type": call.media}
-        )
-    return Reply(201 if new else 200, _encode(result), headers)
+    result = responses.Appended(write.stream_id, first, version, appended.position, duplicate, skipped)
+    headers = {"ETag": f'"{version}"', "Content-Type": JSON, HISTORY: store.history, "Vary": "Accept"}
+    if duplicate or not write.events:
+        return 200, headers, result
+    headers["Location"] = f"{path}/{first}"
+    return 201, headers, result
 
 
 async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
