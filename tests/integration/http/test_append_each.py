@@ -6,14 +6,16 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 
 import shoal
-from shoal import ANY_VERSION, NO_STREAM, NewEvent
+from shoal import ANY_VERSION, NO_STREAM, NewEvent, telemetry
 from shoal.errors import Forbidden, InvalidRequest
 from shoal.http.protocol.bodies import LARGE_BYTES
 from shoal.security.tokens import TokenFile
 from tests.support.fixtures.http_node import HttpNode, running_node
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -111,3 +113,22 @@ async def test_the_client_keeps_order_options_and_access_checks(tmp_path: Path) 
     assert more == list(range(20))
     answers = {line.split('"')[1]: float(line.split()[-1]) for line in metrics if "answers_total{" in line}
     assert (answers["403"], answers["409"], answers.get("201")) == (1, 1, None)
+
+
+async def test_a_cancelled_request_reports_the_end_of_each_append(server: HttpNode) -> None:
+    ended: list[str] = []
+
+    def observe(event: Any, _measurements: Any, metadata: Any, _config: Any) -> None:
+        if event == telemetry.STREAM_WRITE_START:
+            asyncio.current_task().cancel()  # as a node does with requests that outlast its shutdown
+        else:
+            ended.append(metadata["stream_id"])
+
+    telemetry.attach("cancelling", telemetry.STREAM_WRITE, observe)
+    try:
+        with pytest.raises(aiohttp.ClientError):
+            await server.call("POST", "/v1/appends", {"appends": [to("a"), to("$"), to("b"), to("c")]})
+        await until(lambda: len(ended) == 3)
+    finally:
+        telemetry.detach("cancelling")
+    assert sorted(ended) == ["a", "b", "c"]

@@ -20,6 +20,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.asyncio
 
 ONCE = RetryPolicy(attempts=1)
+HEDGING = {"attempt_ms": 20, "timeout_ms": 600_000}
 SHARED = "appends"
 
 
@@ -136,6 +137,7 @@ async def test_appends_that_reached_no_node_are_not_applied(clients):
         store = clients.connect(node, retry=ONCE)
     errors = await results(start(store, "ab"))
     assert [(type(error), error.outcome) for error in errors] == [(Unreachable, "not-applied")] * 2
+    assert errors[0] is not errors[1]
     await store.close()
     assert [type(error) for error in await results(start(store, "ab"))] == [ShuttingDown] * 2
 
@@ -160,7 +162,7 @@ async def test_a_malformed_response_acknowledges_nothing(clients, outcomes):
 
 async def test_appends_go_to_another_node_if_the_first_hangs(clients):
     async with ScriptedNode(never_respond) as hanging, ScriptedNode(storing()) as other:
-        assert await streams_of(start(clients.connect(hanging, other, attempt_ms=20), "ab")) == "ab"
+        assert await streams_of(start(clients.connect(hanging, other, **HEDGING), "ab")) == "ab"
         await until(lambda: not any(task.get_name() == "shared appends" for task in asyncio.all_tasks()))
     assert sorted(targets(other)) == ["a", "b"]
 
@@ -168,7 +170,7 @@ async def test_appends_go_to_another_node_if_the_first_hangs(clients):
 async def test_a_late_response_still_counts(clients):
     released = asyncio.Event()
     async with ScriptedNode(held(released, storing())) as slow, ScriptedNode(never_respond) as other:
-        tasks = start(clients.connect(slow, other, attempt_ms=20), "ab")
+        tasks = start(clients.connect(slow, other, **HEDGING), "ab")
         await until(lambda: len(other.seen) == 2)
         released.set()
         assert await streams_of(tasks) == "ab"
@@ -178,7 +180,7 @@ async def test_a_late_refusal_by_an_older_node_fails_no_append(clients):
     released = asyncio.Event()
     refusing = held(released, problem(404, "not-found"))
     async with ScriptedNode(refusing, storing()) as old, ScriptedNode(never_respond) as other:
-        tasks = start(clients.connect(old, other, attempt_ms=20), "ab")
+        tasks = start(clients.connect(old, other, **HEDGING), "ab")
         await until(lambda: old.seen and len(other.seen) == 2)
         released.set()
         assert await streams_of(tasks) == "ab"

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
+from collections.abc import Awaitable
 from typing import Annotated, Any, Final
 
 import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from shoal.base import futures
 from shoal.errors import BodyTooLarge, ShoalError
 from shoal.http.formats import responses
 from shoal.http.protocol import bodies, negotiation, preconditions, problems
@@ -61,13 +62,17 @@ class AppendOutcomes(msgspec.Struct, frozen=True):
 async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
     """Run independent appends. The status is 200 even if some of them fail."""
     appends, store = await _read(call), call.store
-    started = [_start(call, store, sent) for sent in appends]
+    started = deque([(sent, _start(call, store, sent)) for sent in appends])
+    outcomes = []
     try:
-        outcomes = [await _finish(call, sent, result) for sent, result in zip(appends, started, strict=True)]
-    except BaseException:
-        for result in started:
-            result.cancel()
-        raise
+        while started:
+            outcomes.append(await _finish(call, *started.popleft()))
+    finally:
+        # If the handler is cancelled, the other appends are cancelled too. Each reports that once it is awaited.
+        for _, result in started:
+            if not isinstance(result, ShoalError):
+                waiting = asyncio.ensure_future(result)
+                waiting.get_loop().call_soon(waiting.cancel)
     return call.respond(AppendOutcomes(outcomes), headers=call.context.reply_headers(store))
 
 
@@ -86,8 +91,8 @@ async def _read(call: Call) -> list[SentAppend]:
     return appends
 
 
-def _start(call: Call, store: LocalStore, sent: SentAppend) -> asyncio.Future[AppendedMany]:
-    """Check and submit one append. If it is refused, the future holds the error."""
+def _start(call: Call, store: LocalStore, sent: SentAppend) -> Awaitable[AppendedMany] | ShoalError:
+    """Check and submit one append. Return its pending result, or the reason why it is refused."""
     context = call.context
     try:
         check_writable_stream_id(sent.stream_id, context.limits)
@@ -97,31 +102,35 @@ def _start(call: Call, store: LocalStore, sent: SentAppend) -> asyncio.Future[Ap
             sent.stream_id, expected, propose_all(sent.events, context.limits, context.ids, "/events")
         )
         reuse_ids = () if sent.reuse_ids is None else (sent.reuse_ids,)
-        return asyncio.ensure_future(
-            store.streams.append_proposed([write], None, reuse_ids, skip_known=sent.skip_known)
-        )
+        return store.streams.append_proposed([write], None, reuse_ids, skip_known=sent.skip_known)
     except ShoalError as error:
-        refused: asyncio.Future[AppendedMany] = asyncio.Future()
-        futures.fail(refused, error)
-        return refused
+        return error
 
 
-async def _finish(call: Call, sent: SentAppend, result: asyncio.Future[AppendedMany]) -> AppendOutcome:
-    """Wait for an append. A failure is counted and logged like an error response, so that monitoring sees it."""
+async def _finish(
+    call: Call, sent: SentAppend, result: Awaitable[AppendedMany] | ShoalError
+) -> AppendOutcome:
+    if isinstance(result, ShoalError):
+        return _failed(call, sent, result)
     try:
         done = (await result).results[0]
     except ShoalError as error:
-        status = problems.status_of(error)
-        call.context.requests[status] += 1
-        if status == 500:
-            _log.error("an append to %r failed", sent.stream_id, exc_info=error)
-        return AppendOutcome(problem=msgspec.json.decode(problems.encode(error)))
+        return _failed(call, sent, error)
     skipped = done.skipped if sent.skip_known else UNSET
     return AppendOutcome(
         responses.Appended(
             sent.stream_id, done.first_version, int(done), done.position, done.duplicate, skipped
         )
     )
+
+
+def _failed(call: Call, sent: SentAppend, error: ShoalError) -> AppendOutcome:
+    """Count and log a failure like an error response, so that monitoring sees it, and return its outcome."""
+    status = problems.status_of(error)
+    call.context.requests[status] += 1
+    if status == 500:
+        _log.error("an append to %r failed", sent.stream_id, exc_info=error)
+    return AppendOutcome(problem=msgspec.json.decode(problems.encode(error)))
 
 
 ROUTES: Final[tuple[Route[Any], ...]] = (
