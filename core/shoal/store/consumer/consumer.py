@@ -21,6 +21,7 @@ WAIT_MS = 10_000
 FIRST_BATCH = 32
 LARGEST_BATCH = 1_000
 WAITING_ACKS = 256
+"""How many acks may wait. A consumer that is fast enough for larger batches may collect the acks of a whole batch."""
 ACK_AFTER_MS = 100
 
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
@@ -85,20 +86,20 @@ class Acks:
         self._dead: list[str] = []
         self._idle_ms = now_ms()
         self._sending = asyncio.Lock()
+        self.limit = WAITING_ACKS
 
     def idle(self) -> None:
         """Restart the timer that `due` checks. Called when no acks are waiting."""
         self._idle_ms = self._now_ms()
 
-    def add(self, lease: str) -> None:
-        """Add an ack, to be sent later."""
+    def add(self, lease: str) -> bool:
+        """Add an ack, to be sent later. Returns whether to send now, because many are waiting or they are `due`."""
         self._waiting[lease] = None
+        return len(self._waiting) >= self.limit or self._now_ms() - self._idle_ms >= ACK_AFTER_MS
 
-    def due(self) -> bool:
-        """Whether to send the waiting acks now, because there are many or the first has waited long enough."""
-        return bool(self._waiting) and (
-            len(self._waiting) >= WAITING_ACKS or self._now_ms() - self._idle_ms >= ACK_AFTER_MS
-        )
+    def due(self, now_ms: int) -> bool:
+        """Whether to send the waiting acks now, because the first has waited long enough."""
+        return now_ms - self._idle_ms >= ACK_AFTER_MS and bool(self._waiting)
 
     async def flush(self) -> None:
         """Send all waiting acks, and then raise LeaseExpired if any of them came too late."""
@@ -226,9 +227,12 @@ class PullingConsumer(Consumer):
     async def __anext__(self) -> Delivered:
         self._begin_iterating()
         try:
-            if self._acks.due():
+            now_ms = self._now_ms()
+            if self._acks.due(now_ms):
                 await self.flush()
-            await self._fill()
+                await self._fill()
+            elif not self._buffer or self._pace.run_out(now_ms):
+                await self._fill()
             self._handed = self._buffer.popleft()
             return self._handed
         finally:
@@ -277,6 +281,7 @@ class PullingConsumer(Consumer):
             self._buffer.extend(events)
             self._last_lease = events[-1].lease
             self._pace.fetched(len(events), fetched_ms)
+            self._acks.limit = max(WAITING_ACKS, self._pace.count)
         self._acks.idle()
 
     async def _pull(self) -> tuple[list[Delivered], int]:
@@ -309,15 +314,10 @@ class PullingConsumer(Consumer):
         # call.
         self._check_not_left()
         self._handed = None
-        self._acks.add(event.lease)
+        due = self._acks.add(event.lease)
         # Flush the ack of a redelivered event at once, so that repeated crashes cannot keep losing it. Also flush while
         # a pull is waiting for events, because the next ack may be a long way off.
-        if (
-            event.attempt > 1
-            or event.lease == self._last_lease
-            or self._pulling is not None
-            or self._acks.due()
-        ):
+        if due or event.attempt > 1 or event.lease == self._last_lease or self._pulling is not None:
             await self.flush()
 
     async def nack(

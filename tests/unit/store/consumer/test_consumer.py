@@ -206,6 +206,15 @@ async def test_acks_are_sent_when_256_are_buffered():
         assert [len(leases) for leases in subscriptions.asked("ack")] == [256]
 
 
+async def test_a_fast_consumer_sends_the_acks_of_a_large_batch_together():
+    sizes = [32, 64, 128, 256, 512]
+    subscriptions = ScriptedSubscriptions(*(batch(*range(size, 2 * size)) for size in sizes))
+    async with subscriptions.consumer() as consumer:
+        for _ in range(sum(sizes)):
+            await consumer.ack(await anext(consumer))
+        assert [len(leases) for leases in subscriptions.asked("ack")] == sizes
+
+
 async def test_the_ack_of_a_slow_event_is_sent_at_once():
     subscriptions = ScriptedSubscriptions(batch(1, 2, 3, 4))
     async with subscriptions.consumer() as consumer:
