@@ -530,6 +530,16 @@ class Delivered(Event):
     lease: str = ""
     attempt: int = 1
 
+    @classmethod
+    def of_rows(cls, rows: Sequence[tuple[Any, ...]], leases: Sequence[str]) -> list[Self]:
+        """Create the first deliveries of stored rows, which is faster than calling `of_row` for each."""
+        events = []
+        for row, lease in zip(rows, leases, strict=True):
+            event = cls(*row[:11])
+            event.clock_raw, event.lease = row[11] if row[12] is None else row[12], lease
+            events.append(event)
+        return events
+
 
 class ParkedEvent(Event):
     """An event that a subscription has set aside as a dead letter. `replaying` is true during its redelivery."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from shoal.errors import AlreadyExists, TooBusy
 from shoal.model.delivery.window import NOBODY, Grant
 from shoal.types import SubscriptionOptions
@@ -140,15 +142,15 @@ class Consumers:
         """Whether the consumer is registered."""
         return name in self._known
 
-    def add_lease(self, name: str, position: int) -> None:
-        """Record that a registered consumer has leased the event at `position`."""
-        self._known[name].leased.add(position)
+    def add_leases(self, name: str, positions: Iterable[int]) -> None:
+        """Record that a registered consumer has leased the events at `positions`."""
+        self._known[name].leased.update(positions)
 
-    def remove_lease(self, name: str, position: int) -> None:
-        """Record that the consumer no longer leases the event at `position`."""
+    def remove_leases(self, name: str, positions: Iterable[int]) -> None:
+        """Record that the consumer no longer leases the events at `positions`."""
         consumer = self._known.get(name)
         if consumer is not None:
-            consumer.leased.discard(position)
+            consumer.leased.difference_update(positions)
 
     def without_leases(self) -> Consumers:
         """A copy with the same consumers and no leases."""

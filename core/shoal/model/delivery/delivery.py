@@ -16,19 +16,14 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
 
-from shoal.errors import InvalidRequest, LeaseExpired, NoLeader
+from shoal.errors import InvalidRequest, LeaseExpired
 from shoal.model.delivery.consumers import Consumers
-from shoal.model.delivery.lease_tokens import Lease
+from shoal.model.delivery.lease_checks import LeaseChecks
+from shoal.model.delivery.lease_tokens import Lease, expired, first_tokens
+from shoal.model.delivery.leased_ranges import LeasedRanges
 from shoal.model.delivery.parked_streams import ParkedStreams
 from shoal.model.delivery.ready_queues import ReadyQueues
-from shoal.model.delivery.settlement import (
-    ENDED_THE_NODE,
-    PASSED,
-    Settlement,
-    UnreplicatedChanges,
-    expired,
-    parked,
-)
+from shoal.model.delivery.settlement import ENDED_THE_NODE, PASSED, Settlement, UnreplicatedChanges, parked
 from shoal.model.delivery.window import LEASED, NOBODY, READY, SETTLING, WAITING, Grant, Item, Window
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
@@ -69,6 +64,8 @@ class Delivery:
         self._window = Window()
         self._ready_queues = ReadyQueues(self.options)
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
+        self._ranges = LeasedRanges(self._window, self._changes, self.consumers)
+        self._checks = LeaseChecks(term, state.life, self._window, self._changes)
         self._parked = ParkedStreams(blocked or {})
         self.life = state.life
         self.delivered = 0
@@ -98,6 +95,7 @@ class Delivery:
         After `ordered` is switched on, events that were parked earlier do not hold back the later events of their
         streams until the next restart.
         """
+        self._split_ranges()
         before, self.options = self.options, options
         if before.ordered != options.ordered:
             self._parked = ParkedStreams({})
@@ -109,7 +107,7 @@ class Delivery:
 
     def capacity(self) -> int:
         """Return how many more events can be added to the window."""
-        known = len(self._window) + len(self._changes.settled) + len(self._changes.early)
+        known = len(self._window) + self._ranges.size + len(self._changes.settled) + len(self._changes.early)
         return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
 
     def ready(self, consumer: str) -> int:
@@ -129,7 +127,7 @@ class Delivery:
     @property
     def waiting(self) -> int:
         """How many events in the window are waiting to be delivered or redelivered."""
-        return len(self._window) - self.in_flight - self._changes.settling
+        return len(self._window) + self._ranges.leased - self.in_flight - self._changes.settling
 
     @property
     def checkpoint(self) -> int:
@@ -139,13 +137,13 @@ class Delivery:
     @property
     def reached(self) -> int:
         """The position to which `checkpoint` could advance now, without any further acks."""
-        first = self._window.first()
+        first = self._window.first() or self._ranges.first()
         return max(self.checkpoint, self.scanned if first is None else first - 1)
 
     @property
     def unreplicated(self) -> int:
         """The number of changes that have not been replicated yet."""
-        return len(self._changes)
+        return len(self._changes) + self._ranges.unreplicated
 
     def advance(self, head: int) -> None:
         """Record that all matching events up to position `head` have been passed to `offer`."""
@@ -153,16 +151,18 @@ class Delivery:
 
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
         """Map each (stream id, version) in `events` to its item. Events outside the window are omitted."""
+        self._split_ranges()
         return self._window.find(events)
 
     def positions(self) -> set[int]:
         """The positions of the events in the window."""
+        self._split_ranges()
         return {item.position for item in self._window}
 
     def is_settled(self, position: int) -> bool:
         """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
-        item = self._window.get(position)
-        return self._changes.is_settled(position) if item is None else item.state == SETTLING
+        self._split_ranges()
+        return self._checks.is_settled(position)
 
     @property
     def is_idle(self) -> bool:
@@ -171,6 +171,7 @@ class Delivery:
             self.consumers.count
             or self._changes
             or self._changes.settling
+            or self._ranges.size
             or self._parked.skipping
             or (self._suspects and self.scanned < self._suspects_through)
             or any(item.taken or item.suspect or item.state == WAITING for item in self._window)
@@ -277,6 +278,34 @@ class Delivery:
                 break
         return taken
 
+    def lease_range(self, consumer: str, rows: Sequence[Row], now_ms: int) -> list[str]:
+        """Offer, lease and hand out `rows` in one step, and return their lease tokens.
+
+        Returns [] and changes nothing if one of the events may need more than a plain first delivery.
+        """
+        options = self.options
+        if (
+            not 0 < len(rows) <= options.max_in_flight
+            or not self._ranges.is_open_to(consumer)
+            or not self.consumers.is_active(consumer, options)
+            or (options.strategy != "single" and self.consumers.count > 1)
+            or self.consumers.grant(consumer).late
+            or any((self._changes.early, self._changes.settled, self._failures, self._extended))
+            or (self._suspects and rows[0][POSITION] <= self._suspects_through)
+            or (options.ordered and any(self._parked.blocks(row[STREAM_ID]) for row in rows))
+        ):
+            return []
+        tokens = first_tokens(self._term, self.life, rows)
+        self._ranges.lease(rows, tokens, self.consumers.grant(consumer), now_ms + options.ack_timeout_ms)
+        self._now_ms, self._highest, self.blocked_by_suspect = now_ms, rows[-1][POSITION], False
+        self.in_flight += len(rows)
+        self.delivered += len(rows)
+        return tokens
+
+    def _split_ranges(self) -> None:
+        """Give each event an item. This must precede every lookup and change of a single event."""
+        self._ranges.split(self._ready_queues, ordered=self.options.ordered)
+
     def is_late(self, consumer: str) -> bool:
         """Whether a push consumer let a lease expire and has not responded since."""
         grant = self.consumers.grant(consumer)
@@ -334,6 +363,7 @@ class Delivery:
 
     def return_leases(self, leases: Iterable[Lease]) -> None:
         """Make the events of these leases ready again. Leases that are no longer current are ignored."""
+        self._split_ranges()
         for lease in leases:
             item = self._window.get(lease.position)
             if item is not None and lease == self.lease_of(item):
@@ -350,6 +380,7 @@ class Delivery:
         If the consumer was `lost`, its first leased event counts as failed: that event may have crashed the consumer.
         """
         self._now_ms = now_ms
+        self._split_ranges()
         found = [self._window.get(position) for position in self.consumers.leave(consumer)]
         items = [item for item in found if item is not None]
         if lost and items:
@@ -359,6 +390,8 @@ class Delivery:
     def expire(self, now_ms: int) -> list[str]:
         """End expired leases and retry delays. Remove the consumers that timed out, and return their names."""
         self._now_ms = now_ms
+        if (due_ms := self._ranges.due_ms) is not None and due_ms <= now_ms:
+            self._split_ranges()
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
                 continue  # an earlier iteration of this loop has postponed the item's deadline
@@ -418,7 +451,7 @@ class Delivery:
     def next_deadline_ms(self) -> int | None:
         """The time at which `expire` must be called next."""
         times = [self._window.next_due_ms(), self.consumers.next_timeout_ms(self.options.consumer_timeout_ms)]
-        return min((time for time in times if time is not None), default=None)
+        return min((time for time in (*times, self._ranges.due_ms) if time is not None), default=None)
 
     # -- settling --------------------------------------------------------------------------------
 
@@ -432,6 +465,14 @@ class Delivery:
         self._now_ms = now_ms
         self._changes.early.update(early)
         self._settle_all(items)
+
+    def ack_range(self, tokens: Sequence[str], now_ms: int) -> bool:
+        """Acknowledge the first events of the leased range. Returns False if `tokens` need `ack` instead."""
+        if not self._ranges.ack(tokens, now_ms, self.options.ack_timeout_ms):
+            return False
+        self._now_ms = now_ms
+        self.in_flight -= len(tokens)
+        return True
 
     def _settle_all(self, items: Iterable[Item]) -> None:
         for item in items:
@@ -500,60 +541,19 @@ class Delivery:
                 f"position {position} is beyond the last delivered position ({self._highest or 'none'})",
                 pointer="position",
             )
+        self._split_ranges()
         aside = [item for item in self._passed.values() if item.position <= position]
         self._settle_all(item for item in [*aside, *self._window.through(position)] if item.taken)
 
     def ack_items(self, items: Sequence[Item]) -> None:
         """Acknowledge delivered events, whichever consumer has them, all or none. Raises LeaseExpired."""
-        if not all(item.taken and self._contains(item) for item in items):
+        if not all(item.taken and self._checks.contains(item) for item in items):
             raise LeaseExpired("one of the events is not currently delivered, so none was acknowledged")
         self._settle_all(items)
 
-    def _contains(self, item: Item) -> bool:
-        """Return True if the item is in the window. Also return True if it was acknowledged, skipped or parked."""
-        return self._window.get(item.position) is item or item.state == SETTLING
-
     def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
-        """Look up the events of `leases`, and return (items, positions).
-
-        The positions belong to events that an earlier leader leased and that this node has not read yet. A lease on an
-        acknowledged event is ignored, because the consumer may be retrying its request.
-        """
-        held: dict[int, Item] = {}
-        early: set[int] = set()
-        late: list[Lease] = []
-        for lease in leases:
-            if lease.term > self._term:
-                raise NoLeader(
-                    f"lease {lease.token} is from a newer leader; this node is no longer the leader"
-                )
-            if lease.position > head:
-                raise InvalidRequest(f"lease {lease.token} was never issued", pointer="leases")
-            item = self._window.get(lease.position)
-            if item is not None and item.state != SETTLING and self._is_valid(lease, item):
-                held[lease.position] = item
-            elif item is None and self._is_early(lease) and len(early) < self.capacity():
-                early.add(lease.position)
-            elif lease.life != self.life or not self.is_settled(lease.position):
-                late.append(lease)
-        if late:
-            raise expired(late)
-        return list(held.values()), early
-
-    def _is_valid(self, lease: Lease, item: Item) -> bool:
-        """Return whether the lease is still valid, which means that no other consumer has leased the event since.
-
-        A lease from an earlier leader is valid as long as this leader has not delivered the event.
-        """
-        if lease.life != self.life:
-            return False
-        if lease.term == self._term:
-            return item.since <= lease.attempt <= item.attempt
-        return item.grant is NOBODY
-
-    def _is_early(self, lease: Lease) -> bool:
-        known = lease.life != self.life or lease.position <= self.scanned or self.is_settled(lease.position)
-        return lease.term < self._term and not known
+        self._split_ranges()
+        return self._checks.look_up(leases, head, self.scanned, self.capacity())
 
     # -- failing ---------------------------------------------------------------------------------
 
@@ -576,6 +576,7 @@ class Delivery:
     # -- transitions of one event ----------------------------------------------------------------
 
     def _add(self, item: Item) -> None:
+        self._split_ranges()
         self._window.add(item, chained=self.options.ordered)
         self._ready_queues.add(item)
         if not item.replay:
@@ -592,7 +593,7 @@ class Delivery:
         item.grant, item.state = grant, LEASED
         item.reached = item.nacked = False
         self._ready_queues.lease(item)
-        self.consumers.add_lease(grant.consumer, item.position)
+        self.consumers.add_leases(grant.consumer, (item.position,))
         self.in_flight += 1
         grant.ahead.append(item)
         if grant.current is None:
@@ -613,7 +614,7 @@ class Delivery:
 
     def _unlease(self, item: Item) -> None:
         """Remove the event from the leases of its consumer."""
-        self.consumers.remove_lease(item.consumer, item.position)
+        self.consumers.remove_leases(item.consumer, (item.position,))
         self.in_flight -= 1
         if item.grant.current is item:
             self._start_next(item.grant)
@@ -740,12 +741,14 @@ class Delivery:
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
             self._pass_unsettled(through)
-        first = self._window.first_unsettled()
+        self._ranges.propose()
+        first = self._window.first_unsettled() or self._ranges.first_unsettled()
         return self._changes.begin(max(self.checkpoint, self.scanned if first is None else first - 1))
 
     def confirm(self) -> None:
         """Record that the batch from `take_settlement` was committed and applied."""
         settlement = self._end_settlement(decided=True)
+        self._ranges.confirm()
         for position, (state, _) in settlement.before.items():
             item = self._window.get(position)
             if item is not None:
@@ -763,6 +766,7 @@ class Delivery:
         An event whose lease has not expired is leased again, even if that exceeds `max_in_flight`. The other events of
         the batch become ready for delivery.
         """
+        self._split_ranges()
         settlement = self._end_settlement(decided=False)
         park = {each.position: each for each in settlement.park}
         for position, (state, due_ms) in sorted(settlement.before.items()):
@@ -784,7 +788,7 @@ class Delivery:
         if was_leased and lease_valid and self.consumers.is_known(item.consumer):
             item.reached = True
             self._window.at(item, LEASED, item.due_ms)
-            self.consumers.add_lease(item.consumer, item.position)
+            self.consumers.add_leases(item.consumer, (item.position,))
             self.in_flight += 1
             return
         item.state = WAITING

@@ -7,9 +7,11 @@ position and the attempt. It is not a secret: anyone with access to the subscrip
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
-from shoal.errors import InvalidRequest
+from shoal.errors import InvalidRequest, LeaseExpired
+from shoal.model.rows import POSITION, Row
 
 _TOKEN = re.compile(r"([0-9a-f]{1,14})-([0-9a-f]{1,14})-([0-9a-f]{1,14})-([0-9a-f]{1,14})", re.ASCII)
 
@@ -28,6 +30,12 @@ class Lease(NamedTuple):
         return f"{self.term:x}-{self.life:x}-{self.position:x}-{self.attempt:x}"
 
 
+def first_tokens(term: int, life: int, rows: Iterable[Row]) -> list[str]:
+    """Return `Lease.token` for the first delivery of each row's event."""
+    start = f"{term:x}-{life:x}-"
+    return [f"{start}{hex(row[POSITION])[2:]}-1" for row in rows]  # noqa: FURB116 - `hex` is faster than a format
+
+
 def read_lease(token: object, pointer: str = "leases") -> Lease:
     """Parse a lease token. Raises InvalidRequest."""
     found = _TOKEN.fullmatch(token) if isinstance(token, str) else None
@@ -38,3 +46,12 @@ def read_lease(token: object, pointer: str = "leases") -> Lease:
         )
     term, life, position, attempt = found.groups()
     return Lease(int(term, 16), int(life, 16), int(position, 16), int(attempt, 16))
+
+
+def expired(leases: Iterable[Lease]) -> LeaseExpired:
+    """Return the LeaseExpired error for these leases."""
+    tokens = [lease.token for lease in leases]
+    return LeaseExpired(
+        f"{len(tokens)} of the leases are no longer valid, so nothing was changed. The events will be delivered again",
+        leases=tokens,
+    )

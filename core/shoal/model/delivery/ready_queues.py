@@ -93,6 +93,7 @@ class ReadyQueues:
         queues = cls(options)
         for item in window:
             again, item.queued = item.queued or item.replay, False
+            item.call = 0  # the new queues number their batches from 1 again
             queues.add(item)
             if item.state == READY and again:
                 queues.again(item)

@@ -8,8 +8,6 @@ from typing import Final
 
 import msgspec
 
-from shoal.errors import LeaseExpired
-from shoal.model.delivery.lease_tokens import Lease
 from shoal.model.delivery.window import LEASED, Item
 from shoal.model.machine.commands import Parked
 
@@ -81,6 +79,11 @@ class UnreplicatedChanges:
         if item.replay or item.stored:
             self._unpark.add(item.position)
 
+    def settle_range(self, positions: Iterable[int], due_ms: int, *, proposed: bool) -> None:
+        """Record the acks of leased events. If `proposed`, the checkpoint of the batch in flight covers them."""
+        before = self._in_flight.before if proposed and self._in_flight else self._pending
+        before.update(dict.fromkeys(positions, (LEASED, due_ms)))
+
     def is_settled(self, position: int) -> bool:
         """Return whether an event outside the window is acknowledged, skipped or parked, even if not yet durably."""
         return position <= self.checkpoint or position in self.settled or position in self.early
@@ -140,12 +143,3 @@ class UnreplicatedChanges:
 def parked(item: Item, reason: str, *, failures: int, replaying: bool) -> Parked:
     """Return the `Parked` record for an item."""
     return Parked(item.position, item.stream_id, reason[:REASON_CHARS], failures, replaying)
-
-
-def expired(leases: Iterable[Lease]) -> LeaseExpired:
-    """Return the LeaseExpired error for these leases."""
-    tokens = [lease.token for lease in leases]
-    return LeaseExpired(
-        f"{len(tokens)} of the leases are no longer valid, so nothing was changed. The events will be delivered again",
-        leases=tokens,
-    )

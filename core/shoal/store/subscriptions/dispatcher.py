@@ -12,7 +12,7 @@ from shoal import telemetry
 from shoal.base.text import escape_controls
 from shoal.errors import LeaseExpired, NotFound, ShoalError
 from shoal.model.delivery.delivery import Delivery
-from shoal.model.delivery.lease_tokens import Lease
+from shoal.model.delivery.lease_tokens import Lease, read_lease
 from shoal.model.delivery.selectors import Selector
 from shoal.model.delivery.window import LEASED, Item
 from shoal.model.machine.commands import Settle
@@ -219,7 +219,9 @@ class Dispatcher:
                 break
             if delivery.replays_wanted:
                 await self._load_replays(delivery)
-            items = await self._lease_next(delivery, consumer, count)
+            batch, items = await self._lease_next(delivery, consumer, count)
+            if batch:
+                break
             if not items:
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
                     # Replicate the acks now even if `ack_durability` is `lazy`, because the consumer gets no more
@@ -229,10 +231,13 @@ class Dispatcher:
             batch = await self._load_batch(delivery, items)
         return batch
 
-    async def _lease_next(self, delivery: Delivery, consumer: str, count: int) -> list[Item]:
-        """Read the subscription's events until some can be leased to `consumer`, and return the leased items.
+    async def _lease_next(
+        self, delivery: Delivery, consumer: str, count: int
+    ) -> tuple[list[Delivered], list[Item]]:
+        """Read the subscription's events until some can be leased to `consumer`.
 
-        The result is empty if there are no more events, or if the limit on outstanding events is reached.
+        Returns either a batch that was leased as a range, or leased items. Both are empty if there are no more events,
+        or if the limit on outstanding events is reached.
         """
         wanted = count - delivery.ready(consumer)
         while True:
@@ -240,13 +245,16 @@ class Dispatcher:
                 source = self._source
                 rows = await source.next(min(wanted, delivery.capacity()))
                 if delivery is not self.delivery:
-                    return []
-                delivery.offer(rows, source.scanned)
+                    return [], []
+                tokens = delivery.lease_range(consumer, rows, self._context.now_ms())
+                delivery.offer(() if tokens else rows, source.scanned)
                 self._advance(delivery)
+                if tokens:
+                    return Delivered.of_rows(rows, tokens), []
             items = delivery.lease(consumer, count, self._context.now_ms())
             delivery.forget_rows()
             if items or not self._can_read_more(delivery):
-                return items
+                return [], items
             wanted = count
 
     async def _load_batch(self, delivery: Delivery, items: Sequence[Item]) -> list[Delivered]:
@@ -407,14 +415,16 @@ class Dispatcher:
     def _is_lazy(self) -> bool:
         return self.delivery.options.ack_durability == "lazy"
 
-    async def ack(self, leases: Sequence[Lease]) -> int:
+    async def ack(self, tokens: Sequence[str]) -> int:
         """Acknowledge leased events, and return the checkpoint.
 
         Raises the errors of `Delivery.ack`, and any error from replicating the acks.
         """
         self._require_running()
         self._expire()
-        self.delivery.ack(leases, self._context.now_ms(), self._context.memory.state.position)
+        now_ms, head = self._context.now_ms(), self._context.memory.state.position
+        if not self.delivery.ack_range(tokens, now_ms):
+            self.delivery.ack([read_lease(token) for token in tokens], now_ms, head)
         return await self._settle()
 
     async def nack(

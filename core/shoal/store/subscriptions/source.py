@@ -60,7 +60,11 @@ class Source:
     async def next(self, count: int) -> list[Row]:
         """Return up to `count` further matching rows, or [] if there are none yet. Raises Timeout, ShuttingDown."""
         await self.fill(count)
-        return [self._ahead.popleft() for _ in range(min(count, len(self._ahead)))]
+        if count < len(self._ahead):
+            return [self._ahead.popleft() for _ in range(count)]
+        rows = list(self._ahead)
+        self._ahead.clear()
+        return rows
 
     async def fill(self, count: int) -> None:
         """Read ahead, unless rows are already buffered. Do not call this while `next` is running."""

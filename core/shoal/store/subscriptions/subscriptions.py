@@ -377,7 +377,7 @@ class LocalSubscriptions(Subscriptions):
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         _check_count(leases, "leases")
-        return await (await self._dispatcher(name)).ack([read_lease(token) for token in leases])
+        return await (await self._dispatcher(name)).ack(leases)
 
     async def ack_through(self, name: str, position: int) -> int:
         check_range("position", position, 0, MAX_VERSION)

@@ -1,0 +1,73 @@
+"""Decides whether the leases that a consumer sends back are still valid."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from shoal.errors import InvalidRequest, NoLeader
+from shoal.model.delivery.lease_tokens import Lease, expired
+from shoal.model.delivery.settlement import UnreplicatedChanges
+from shoal.model.delivery.window import NOBODY, SETTLING, Item, Window
+
+
+class LeaseChecks:
+    """Checks leases against the window of the leader of `term`. Changes nothing."""
+
+    def __init__(self, term: int, life: int, window: Window, changes: UnreplicatedChanges) -> None:
+        self._term = term
+        self._life = life
+        self._window = window
+        self._changes = changes
+
+    def is_settled(self, position: int) -> bool:
+        """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
+        item = self._window.get(position)
+        return self._changes.is_settled(position) if item is None else item.state == SETTLING
+
+    def contains(self, item: Item) -> bool:
+        """Return True if the item is in the window. Also return True if it was acknowledged, skipped or parked."""
+        return self._window.get(item.position) is item or item.state == SETTLING
+
+    def look_up(
+        self, leases: Sequence[Lease], head: int, scanned: int, capacity: int
+    ) -> tuple[list[Item], set[int]]:
+        """Look up the events of `leases`, and return (items, positions).
+
+        The positions belong to events that an earlier leader leased and that this node has not read yet. A lease on an
+        acknowledged event is ignored, because the consumer may be retrying its request.
+        """
+        held: dict[int, Item] = {}
+        early: set[int] = set()
+        late: list[Lease] = []
+        for lease in leases:
+            if lease.term > self._term:
+                raise NoLeader(
+                    f"lease {lease.token} is from a newer leader; this node is no longer the leader"
+                )
+            if lease.position > head:
+                raise InvalidRequest(f"lease {lease.token} was never issued", pointer="leases")
+            item = self._window.get(lease.position)
+            if item is not None and item.state != SETTLING and self._is_valid(lease, item):
+                held[lease.position] = item
+            elif item is None and self._is_early(lease, scanned) and len(early) < capacity:
+                early.add(lease.position)
+            elif lease.life != self._life or not self.is_settled(lease.position):
+                late.append(lease)
+        if late:
+            raise expired(late)
+        return list(held.values()), early
+
+    def _is_valid(self, lease: Lease, item: Item) -> bool:
+        """Return whether the lease is still valid, which means that no other consumer has leased the event since.
+
+        A lease from an earlier leader is valid as long as this leader has not delivered the event.
+        """
+        if lease.life != self._life:
+            return False
+        if lease.term == self._term:
+            return item.since <= lease.attempt <= item.attempt
+        return item.grant is NOBODY
+
+    def _is_early(self, lease: Lease, scanned: int) -> bool:
+        known = lease.life != self._life or lease.position <= scanned or self.is_settled(lease.position)
+        return lease.term < self._term and not known
