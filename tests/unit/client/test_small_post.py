@@ -71,7 +71,8 @@ async def raw_node(*script: list[bytes]) -> AsyncIterator[RawNode]:
 
 
 @pytest.fixture
-async def clients():
+async def clients(monkeypatch):
+    monkeypatch.setattr(small_post, "IDLE_S", 3_600)  # so that idling does not explain a closed connection
     made = Clients()
     yield made
     await made.close()
