@@ -11,6 +11,7 @@ import pytest
 from shoal.errors import ShoalError
 from shoal.model.machine.commands import (
     Append,
+    AppendAndSave,
     CreateStore,
     CutStream,
     DeleteStream,
@@ -21,7 +22,7 @@ from shoal.model.machine.commands import (
     append_command,
 )
 from shoal.model.machine.feature_levels import FIRST_LEVEL, LATEST_LEVEL
-from shoal.model.machine.machine import RowsAppended, StreamCut, StreamDeleted
+from shoal.model.machine.machine import RowsAppended, StreamCut, StreamDeleted, simple_changes
 from shoal.model.machine.plain_appends import decide_plain
 from shoal.model.machine.removed_positions import NOTHING_REMOVED
 from shoal.model.machine.stored_ids import stored_id_of
@@ -49,7 +50,7 @@ class Member:
 
     def apply(self, entries):
         for part in (part for entry in entries for part in entry.stores):
-            for change in part.changes:
+            for change in simple_changes(part.changes):
                 if isinstance(change, RowsAppended):
                     self.heads |= {(part.store, name): head for name, head in change.heads}
                     self.ids |= {(part.store, row[STREAM_ID], row[EVENT_ID]): row for row in change.rows}
@@ -68,6 +69,7 @@ class Member:
         return ReadSet(
             {name: self.heads.get((need.store, name)) for name in need.heads},
             {key[1:]: stored_id_of(self.ids[key]) for key in wanted if key in self.ids},
+            dict.fromkeys(need.revisions, 0),
         )
 
     def decide(self, proposal):
@@ -94,7 +96,7 @@ def outcome(future):
     return (result, [vars(each) for each in result.results]) if isinstance(result, AppendedMany) else result
 
 
-def random_write(random, stream_id):
+def random_write(random, stream_id, head):
     events = [
         ProposedEvent(
             f"id-{number}",
@@ -105,16 +107,17 @@ def random_write(random, stream_id):
         )
         for number in random.sample(range(60), random.choice([0, 1, 1, 1, 1, 2, 3]))
     ]
-    expected = random.choice([*[ANY_VERSION] * 4, NO_STREAM, STREAM_EXISTS, random.randrange(6)])
+    last = NO_STREAM if head is None else head.version
+    expected = random.choice([*[ANY_VERSION] * 4, NO_STREAM, STREAM_EXISTS, last, last, last + 1])
     return Write(stream_id, expected, events)
 
 
-def random_command(random):
+def random_command(random, heads):
     store = random.choices([*STORES, "missing"], [20, 3, 1])[0]
     first, second = random.sample("abcdef", 2)
-    write = random_write(random, first)
+    write = random_write(random, first, heads.get((store, first)))
     others = [
-        Append(store, [write, random_write(random, second)]),
+        Append(store, [write, random_write(random, second, heads.get((store, second)))]),
         Append(store, [write], Condition(Query((QueryItem(tags=("x",)),)), random.randrange(40))),
         append_command(store, [write], None, [], skip_known=True),
         append_command(store, [write], None, [random.randrange(4)]),
@@ -122,6 +125,7 @@ def random_command(random):
         DeleteStream(store, first, ANY_VERSION, False),
         CutStream(store, first, random.randrange(6), NOTHING_REMOVED),
         SaveSnapshot(store, first, 1, b"1"),
+        AppendAndSave(store, [write], document=SaveSnapshot(store, "document", random.randint(1, 2), b"1")),
     ]
     return random.choice(others) if random.random() < 0.25 else Append(store, [write])
 
@@ -131,7 +135,9 @@ def history(seed):
     member = Member(random.randint(FIRST_LEVEL, LATEST_LEVEL))
     for _ in range(8):
         clock_us = NOW_US + random.randrange(60)  # the clock also stands still and goes back
-        commands = [random_command(random) for _ in range(random.randrange(16))]
+        commands = [random_command(random, member.heads) for _ in range(random.randrange(16))]
+        for retry in random.sample(commands, len(commands) // 4):
+            commands.insert(random.randrange(len(commands)), retry)
         member.decide(Proposal(clock_us, random.choice([clock_us, NOW_US - 7, 5]), commands))
         if random.random() < 0.3:
             member.commit()
