@@ -51,12 +51,15 @@ class EventIds:
         tails = self._tails
         while len(tails) < count:
             tails += [tail & _TAIL_BITS | _VARIANT for tail in _WORDS.unpack(self._entropy(_WORDS.size))]
+        head = tick >> _COUNTER_BITS << 16 | _VERSION | tick & _COUNTER
         if count == 1:  # fast path for the common case
-            return [_HEAD_AND_TAIL(tick >> _COUNTER_BITS << 16 | _VERSION | tick & _COUNTER, tails.pop())]
-        return [
-            _HEAD_AND_TAIL(each >> _COUNTER_BITS << 16 | _VERSION | each & _COUNTER, tails.pop())
-            for each in range(tick, tick + count)
-        ]
+            return [_HEAD_AND_TAIL(head, tails.pop())]
+        # The heads are consecutive until the counter overflows.
+        now = min(count, _COUNTER + 1 - (tick & _COUNTER))
+        self._next_tick = tick + now
+        ids = [*map(_HEAD_AND_TAIL, range(head, head + now), reversed(tails))]
+        del tails[len(tails) - now :]
+        return ids if now == count else ids + self.take(count - now)
 
 
 def pack(text: str) -> bytes | str:

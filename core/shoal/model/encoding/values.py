@@ -80,6 +80,8 @@ def plain_number(written: Decimal) -> float | Decimal:
 
 def encode_flat(values: list[Any], max_bytes: int) -> list[bytes] | None:
     """Encode dicts of scalars as JSON, faster than `encode_value`. Return None for other or larger values."""
+    keys: Iterable[Any]
+    members: Iterable[Any]
     if len(values) == 1 and type(values[0]) is dict:
         keys, members = values[0], values[0].values()
     elif _DICT.issuperset(map(type, values)):
@@ -92,11 +94,12 @@ def encode_flat(values: list[Any], max_bytes: int) -> list[bytes] | None:
         lines = _encode_lines(values)
     except ValueError:  # a lone surrogate or an int that is too long; `encode_value` reports which
         return None
-    if (_null(lines) and not _all_finite(members)) or (len(lines) > MAX_DIGITS and _unreadable(lines)):
+    if _null(lines) and not _all_finite(members):
         return None
     encoded = lines.split(b"\n")  # safe, because JSON escapes line breaks inside strings
     encoded.pop()
-    return None if len(lines) > max_bytes and max(map(len, encoded)) > max_bytes else encoded
+    longest = len(lines) - 1 if len(values) <= 1 else max(map(len, encoded))
+    return None if longest > max_bytes or (longest > MAX_DIGITS and _unreadable(lines)) else encoded
 
 
 def _all_finite(members: Iterable[Any]) -> bool:
