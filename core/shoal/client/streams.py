@@ -418,8 +418,7 @@ class RemoteStreams(Streams):
         return EventsPage(self._events(page.events), page.head, page.next)
 
     def _events(self, events: list[event_json.ReadEvent]) -> list[Event]:
-        for event in events:
-            self._transport.saw(event.position)
+        self._transport.saw(max([event.position for event in events], default=0))
         return [event.event() for event in events]
 
 
