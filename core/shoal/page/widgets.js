@@ -73,8 +73,8 @@ export function payload(stored, part) {
   return [hint(text(stored[`${part}_content_type`]), ", shown as Base64"), block(encoded)];
 }
 
-function download(content) {
+export function download(content, name = "shoal.txt") {
   const href = URL.createObjectURL(new Blob([content], { type: "text/plain" }));
-  h("a", { href, download: "shoal.txt" }).click();
+  h("a", { href, download: name }).click();
   URL.revokeObjectURL(href);
 }
