@@ -9,6 +9,7 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 import shoal.sync
+from tests.support.farm import record_farm
 from tests.support.processes.shoald import running
 
 STORE_NUMBERS = count(1)
@@ -75,6 +76,12 @@ def store_name(node) -> str:
 def store(node, store_name):
     with shoal.sync.connect(node.url, store=store_name, timeout_ms=60_000) as connected:
         yield connected
+
+
+@pytest.fixture
+def farm(store) -> None:
+    """Fills the test's store with a week of readings from six sensors."""
+    record_farm(store)
 
 
 @pytest.fixture
