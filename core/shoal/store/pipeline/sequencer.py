@@ -237,7 +237,9 @@ class Sequencer:
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
             return
-        entry = Decidable(proposal, len(payload), [p.future for p in batch], [p.checked for p in batch])
+        # A forwarded command needs no result here, because its follower decides the entry too.
+        futures = [p.future if p.origin is None else None for p in batch]
+        entry = Decidable(proposal, len(payload), futures, [p.checked for p in batch])
         in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
         self._consensus.propose(payload, partial(self._on_proposed, in_flight), use_reserve=use_reserve)
         if needs:

@@ -4,9 +4,18 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
+
 from shoal.errors import Timeout, TooBusy, WrongExpectedVersion
-from shoal.model.machine.commands import Append, ProposedEvent, Write
-from shoal.store.pipeline.forwarding import Forward, Forwarding, FromFollowers, Refused, refusal
+from shoal.model.machine.commands import Append, CreateStore, DeleteSubscription, ProposedEvent, Write
+from shoal.store.pipeline.forwarding import (
+    Forward,
+    ForwardedCommand,
+    Forwarding,
+    FromFollowers,
+    Refused,
+    refusal,
+)
 from shoal.store.pipeline.lanes import Pending
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
@@ -103,3 +112,16 @@ async def test_closing_does_not_wait_for_an_entry_whose_callers_have_timed_out()
     node.clock.advance(100)
     await asyncio.wait_for(closing, 5)
     assert future.exception().outcome == "unknown"
+
+
+async def test_a_command_that_reached_the_log_gets_no_response_from_the_leader() -> None:
+    """The follower decides the entry itself, and so learns of every result and error."""
+    node, refused = SequencerHarness(), []
+    node.sequencer.followers.refuse = lambda *message: refused.append(message)
+    commands = [DeleteSubscription("main", "missing"), CreateStore("new")]
+    items = [ForwardedCommand(number, command, 0, 10, 5_000) for number, command in enumerate(commands)]
+    node.sequencer.followers.take("n2", Forward(node.term, 0, msgspec.msgpack.encode(items)))
+    await node.through()
+    await node.sequencer.close()
+    assert "new" in node.sequencer.decider.stores
+    assert (node.sequencer.decider.counters.conflicts, refused) == (1, [])
