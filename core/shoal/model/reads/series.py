@@ -1,7 +1,8 @@
-"""Time series of a numeric event field: field paths, reading the values, and grouping them into intervals."""
+"""Time series of an event field: field paths, reading the values, and grouping them into intervals."""
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -22,6 +23,8 @@ Each such step doubles the work, because SQLite must try the number both as a ke
 """
 NUMBER_CHARACTERS: Final = 64
 """A string longer than this is not parsed as a number. The limit bounds the work for each event."""
+STATE_CHARACTERS: Final = 32
+"""A string longer than this is not a state."""
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _BAD_ESCAPE: Final = re.compile(r"~(?![01])")
@@ -37,11 +40,15 @@ class DottedPath(FieldPath):
 
 
 class Fields(NamedTuple):
-    """The path of the value in an event's data. Pre-aggregated events also have paths for a minimum and a maximum."""
+    """The path of the value in an event's data. Pre-aggregated events also have paths for a minimum and a maximum.
+
+    With `states`, the values are states (see `state_in`) instead of numbers.
+    """
 
     value: FieldPath
     minimum: FieldPath | None = None
     maximum: FieldPath | None = None
+    states: bool = False
 
 
 class SeriesQuery(NamedTuple):
@@ -64,20 +71,35 @@ class SeriesQuery(NamedTuple):
 
 
 class Value(NamedTuple):
-    """The value of one event. Values are ordered by time, then by position."""
+    """The value of one event. Values are ordered by time, then by position.
+
+    `number` is a float, or a string in a series of states.
+    """
 
     clock_us: int
     position: int
-    number: float
+    number: Any
 
 
 class Summary(NamedTuple):
-    """The minimum, maximum, last value and count of one or more events."""
+    """The minimum, maximum, last value, count and sum of one or more events.
 
-    minimum: float
-    maximum: float
+    States are compared as text, so `minimum` differs from `maximum` if the state changed. Their `total` is 0.
+    """
+
+    minimum: Any
+    maximum: Any
     last: Value
     events: int
+    total: float
+
+    @property
+    def mean(self) -> float | None:
+        """The mean of the values, or None for states and for numbers whose sum is too large for a float."""
+        if isinstance(self.minimum, str) or not math.isfinite(self.total):
+            return None
+        # Rounding in the sum must not change the mean of equal values.
+        return self.last.number if self.minimum == self.maximum else self.total / self.events
 
     def merged(self, other: Summary) -> Summary:
         """Return a summary that covers the events of `self` and `other`."""
@@ -86,6 +108,7 @@ class Summary(NamedTuple):
             max(self.maximum, other.maximum),
             max(self.last, other.last),
             self.events + other.events,
+            self.total + other.total,
         )
 
 
@@ -152,12 +175,18 @@ def is_index(step: str) -> bool:
 
 
 def summary_of(data: Any, fields: Fields, clock_us: int, position: int) -> Summary | None:
-    """The summary of one event, or None if its data has no number in the field."""
-    value, minimum, maximum = (None if path is None else number_at(data, path) for path in fields)
+    """The summary of one event, or None if its data has no value in the field."""
+    if fields.states:
+        state = state_in(value_at(data, fields.value))
+        return None if state is None else Summary(state, state, Value(clock_us, position, state), 1, 0.0)
+    paths = (fields.value, fields.minimum, fields.maximum)
+    value, minimum, maximum = (None if path is None else number_at(data, path) for path in paths)
     if value is None:
         return None
     last = Value(clock_us, position, value)
-    return Summary(value if minimum is None else minimum, value if maximum is None else maximum, last, 1)
+    return Summary(
+        value if minimum is None else minimum, value if maximum is None else maximum, last, 1, value
+    )
 
 
 def number_at(data: Any, path: FieldPath) -> float | None:
@@ -188,14 +217,34 @@ def _follow(data: Any, steps: FieldPath) -> Any:
     return data
 
 
-def numeric_fields(data: Any, steps: FieldPath = ()) -> Iterator[str]:
-    """Yield the path of each numeric field in `data`, in the syntax that `field_path` parses."""
-    if steps and number_at(data, ()) is not None:
-        plain = all(step and "." not in step and "/" not in step for step in steps)
-        yield ".".join(steps) if plain else "".join(f"/{escape_key(step)}" for step in steps)
-    elif isinstance(data, dict | list):
-        for key, value in data.items() if isinstance(data, dict) else enumerate(data):
-            yield from numeric_fields(value, (*steps, str(key)))
+def numeric_fields(data: Any) -> Iterator[str]:
+    """Yield the name of each numeric field in `data`."""
+    return (field_name(steps) for steps, value in leaves(data) if number_in(value) is not None)
+
+
+def leaves(data: Any, steps: FieldPath = ()) -> Iterator[tuple[FieldPath, Any]]:
+    """Yield the path and the value of each field in `data` that is neither an object nor an array."""
+    value = value_at(data, ()) if steps and isinstance(data, dict) else data
+    if isinstance(value, dict | list):
+        for key, each in data.items() if isinstance(data, dict) else enumerate(data):
+            if isinstance(key, str) or isinstance(data, list):  # no path leads to other keys of CBOR
+                yield from leaves(each, (*steps, str(key)))
+    elif steps:
+        yield steps, value
+
+
+def field_name(steps: FieldPath) -> str:
+    """Write a path in the syntax that `field_path` parses."""
+    plain = all(step and "." not in step and "/" not in step for step in steps)
+    return ".".join(steps) if plain else "".join(f"/{escape_key(step)}" for step in steps)
+
+
+def state_in(value: Any) -> str | None:
+    """Convert a boolean or a short string to a state, such as "true" or "ON". Return None for other values."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    is_short = isinstance(value, str) and 0 < len(value) <= STATE_CHARACTERS
+    return value if is_short and "\0" not in value else None
 
 
 def number_in(value: Any) -> float | None:

@@ -7,6 +7,7 @@ memory.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator
 from itertools import chain, islice, product
 from typing import Any, Final, NamedTuple
@@ -16,6 +17,7 @@ import apsw
 from shoal.model.reads.series import (
     FIELD_BYTES,
     NUMBER_CHARACTERS,
+    STATE_CHARACTERS,
     FieldPath,
     Fields,
     Intervals,
@@ -56,7 +58,7 @@ class _Events(NamedTuple):
 
 
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
-    """Compute the time series of a numeric field. If the events exceed the row or byte limit, use a sample."""
+    """Compute the time series of a field. If the events exceed the row or byte limit, use a sample."""
     positions, sampled = candidates(connection, view, query)
     condition, arguments = matching(connection, view, query)
     arguments["positions"] = json.dumps(positions)
@@ -115,9 +117,11 @@ def _grouped_json(
     connection: apsw.Connection, events: _Events, fields: Fields, intervals: Intervals
 ) -> Iterator[Summary]:
     """Yield one summary per time interval of the events with JSON data, computed in SQLite."""
-    paths = {name: _json_paths(name, path) for name, path in fields._asdict().items()}
+    named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
+    value_in = _state_in if fields.states else _number_in
+    paths = {name: _json_paths(name, path) for name, path in named.items()}
     texts = ", ".join(f"{_text_at(each)} AS {name}" for name, each in paths.items())
-    numbers = ", ".join(f"{_number_in(name)} AS {name}" for name in paths)
+    numbers = ", ".join(f"{value_in(name)} AS {name}" for name in paths)
     # OFFSET keeps SQLite from merging the subqueries, which would repeat the JSON extraction at each use of a value.
     # SQL's max() cannot compare tuples, so the `last` column encodes (time, position, value) as sortable text.
     sql = f"""
@@ -125,8 +129,8 @@ def _grouped_json(
             SELECT {events.time} - :start_us AS offset_us, e.position, {texts}
             FROM {events.source} AND e.content_type IS NULL LIMIT -1 OFFSET 0
         ), numbers AS (SELECT offset_us, position, {numbers} FROM texts LIMIT -1 OFFSET 0)
-        SELECT min(ifnull(minimum, value)), max(ifnull(maximum, value)), count(*),
-            max(printf('%019d %019d %s', offset_us, position, quote(value))) AS last
+        SELECT min(ifnull(minimum, value)), max(ifnull(maximum, value)), count(*), total(value),
+            max(printf('%019d %019d %s', offset_us, position, {"value" if fields.states else "quote(value)"}))
         FROM numbers WHERE value IS NOT NULL GROUP BY min(offset_us / :length_us, :points - 1)
     """  # noqa: S608 - constants
     start_us = intervals.span.since_us
@@ -137,9 +141,13 @@ def _grouped_json(
     }
     for each in paths.values():
         arguments |= each
-    for minimum, maximum, count, last in connection.execute(sql, arguments):
-        offset_us, position, number = last.split()
-        yield Summary(minimum, maximum, Value(start_us + int(offset_us), int(position), float(number)), count)
+    for minimum, maximum, count, total, last in connection.execute(sql, arguments):
+        offset_us, position, text = last.split(" ", 2)
+        value = Value(start_us + int(offset_us), int(position), text if fields.states else float(text))
+        # SQLite returns NULL for a sum that is not a number, which happens after an overflow.
+        yield Summary(
+            minimum, maximum, value, count, 0.0 if fields.states else math.nan if total is None else total
+        )
 
 
 def _json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
@@ -158,6 +166,16 @@ def _text_at(paths: dict[str, str]) -> str:
     """Return SQL for the JSON text at the first of the paths that exists in an event's data."""
     tried = ", ".join(f"nullif(CAST(e.data AS TEXT) -> :{name}, 'null')" for name in paths)
     return f"coalesce({tried}, NULL)" if paths else "NULL"
+
+
+def _state_in(text: str) -> str:
+    """Return SQL that converts the JSON expression `text` to a state or NULL, as `state_in` does."""
+    plain = f"iif({text} >= '{{' AND json_remove({text}, '$.$sum') = '{{}}', {text} -> '$.$sum', {text})"
+    return (
+        f"(SELECT CASE WHEN plain IN ('true', 'false') THEN plain WHEN plain < '#' "  # noqa: S608 - constants
+        f"AND length(plain ->> '$') BETWEEN 1 AND {STATE_CHARACTERS} AND NOT instr(plain ->> '$', char(0)) "
+        f"THEN plain ->> '$' END FROM (SELECT {plain} AS plain))"
+    )
 
 
 def _number_in(text: str) -> str:
