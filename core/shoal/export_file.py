@@ -13,13 +13,12 @@ from typing import Any, BinaryIO, Final, Literal
 from zlib import crc32
 
 import msgspec
-from msgspec import UNSET, Raw
+from msgspec import UNSET
 
 from shoal.accel import archive
-from shoal.base.ids import unpack
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model import event_json
-from shoal.types import JSON, Event, Snapshot, timestamp
+from shoal.types import JSON, Event, Snapshot
 
 Compression = Literal["zstd", "lz4"]
 
@@ -124,27 +123,8 @@ class Writer:
 
 def _shown(event: Event) -> event_json.RecordedEvent:
     """Return the event in the form that HTTP responses use, but always include its `clock_time`."""
-    if event.content_type or event.metadata_type:
-        return msgspec.structs.replace(event_json.event(event, JSON), clock_time=event.clock_time)
-    # Fast path for the usual event, whose data and metadata are JSON. It is twice as fast as `event_json.event`.
-    time = timestamp(event.epoch_us)
-    return event_json.RecordedEvent(
-        event.stream_id,
-        event.version,
-        event.position,
-        event.epoch_us,
-        time,
-        unpack(event.id_raw),
-        event.event_type,
-        JSON,
-        JSON,
-        Raw(event.tags_raw) if event.tags_raw else (),
-        Raw(event.data_raw),
-        UNSET,
-        Raw(event.metadata_raw) if event.metadata_raw else {},
-        UNSET,
-        time if event.clock_raw in (None, event.epoch_us) else event.clock_time,
-    )
+    shown = event_json.event(event, JSON)
+    return msgspec.structs.replace(shown, clock_time=shown.timestamp) if shown.clock_time is UNSET else shown
 
 
 class Reader:

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from base64 import b64encode
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
+from shoal.base.ids import unpack
 from shoal.model.machine.payload import exact_value
 from shoal.types import CBOR, JSON, Event, Snapshot, timestamp
 
@@ -20,6 +22,8 @@ _EMPTY_OBJECT = Raw(b"{}")
 _EMPTY_LIST = Raw(b"[]")
 _EPOCH = datetime.fromtimestamp(0, UTC)
 _MICROSECOND = timedelta(microseconds=1)
+_recent_timestamp = lru_cache(maxsize=1)(timestamp)
+"""Events that were stored together have the same timestamp."""
 
 # -- written by the server -------------------------------------------------------------------------
 
@@ -74,27 +78,31 @@ def event(recorded: Event, media: str) -> RecordedEvent:
 
 def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
     """Convert an event for a response, as an instance of the class `shape` with the extra fields in `more`."""
-    data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
-    metadata, metadata_base64 = _metadata(recorded, media)
-    tags: Any = recorded.tags
-    if media != CBOR:
-        tags = _EMPTY_LIST if recorded.tags_raw is None else Raw(recorded.tags_raw)
+    # This runs for every event that is read, so it avoids keyword arguments and the properties of `Event`.
+    if recorded.content_type is None and recorded.metadata_type is None and media != CBOR:
+        data, data_base64, metadata_base64 = Raw(recorded.data_raw), UNSET, UNSET
+        metadata = _EMPTY_OBJECT if recorded.metadata_raw is None else Raw(recorded.metadata_raw)
+    else:
+        data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
+        metadata, metadata_base64 = _metadata(recorded, media)
+    tags: Any = _EMPTY_LIST if recorded.tags_raw is None else Raw(recorded.tags_raw)
+    epoch_us, clock_us = recorded.epoch_us, recorded.clock_raw
     return shape(
-        stream_id=recorded.stream_id,
-        version=recorded.version,
-        position=recorded.position,
-        epoch_us=recorded.epoch_us,
-        timestamp=recorded.timestamp,
-        clock_time=UNSET if recorded.clock_us == recorded.epoch_us else recorded.clock_time,
-        event_id=recorded.event_id,
-        event_type=recorded.event_type,
-        data_content_type=recorded.data_content_type,
-        metadata_content_type=recorded.metadata_content_type,
-        tags=tags,
-        data=data,
-        data_base64=data_base64,
-        metadata=metadata,
-        metadata_base64=metadata_base64,
+        recorded.stream_id,
+        recorded.version,
+        recorded.position,
+        epoch_us,
+        _recent_timestamp(epoch_us),
+        unpack(recorded.id_raw),
+        recorded.event_type,
+        recorded.content_type or JSON,
+        recorded.metadata_type or JSON,
+        recorded.tags if media == CBOR else tags,
+        data,
+        data_base64,
+        metadata,
+        metadata_base64,
+        UNSET if clock_us is None or clock_us == epoch_us else timestamp(clock_us),
         **more,
     )
 
@@ -155,13 +163,18 @@ class ReadPayload(msgspec.Struct, kw_only=True):
 
     def raw(self) -> tuple[bytes, str | None, bytes | None, str | None]:
         """Return (data, content type, metadata, metadata type) in the form that `Event` and `Snapshot` use."""
-        data = bytes(self.data) if self.data_base64 is None else self.data_base64
-        metadata = bytes(self.metadata) if self.metadata_base64 is None else self.metadata_base64
+        data_type, metadata_type, metadata = (
+            self.data_content_type,
+            self.metadata_content_type,
+            self.metadata_base64,
+        )
+        if metadata is None and self.metadata != _EMPTY_OBJECT:
+            metadata = bytes(self.metadata)
         return (
-            data,
-            _stored(self.data_content_type),
-            metadata if metadata != b"{}" else None,
-            (_stored(self.metadata_content_type)),
+            bytes(self.data) if self.data_base64 is None else self.data_base64,
+            None if data_type == JSON else data_type,
+            None if metadata == b"{}" else metadata,
+            None if metadata_type == JSON else metadata_type,
         )
 
 
@@ -185,22 +198,24 @@ class ReadEvent(ReadPayload):
     def _as(self, kind: type[EventT], **more: Any) -> EventT:
         """The event as an object of the class `kind`, whose additional fields are in `more`."""
         data, content_type, metadata, metadata_type = self.raw()
-        tags = bytes(self.tags)
-        return kind(
-            stream_id=self.stream_id,
-            version=self.version,
-            position=self.position,
-            id_raw=self.event_id,
-            event_type=self.event_type,
-            epoch_us=self.epoch_us,
-            data_raw=data,
-            content_type=content_type,
-            metadata_raw=metadata,
-            metadata_type=metadata_type,
-            tags_raw=None if tags == b"[]" else tags,
-            clock_raw=None if self.clock_time is None else microseconds(self.clock_time),
+        # Positional arguments are several times faster than keywords.
+        made = kind(
+            self.stream_id,
+            self.version,
+            self.position,
+            self.event_id,
+            self.event_type,
+            self.epoch_us,
+            data,
+            content_type,
+            metadata,
+            metadata_type,
+            None if self.tags == _EMPTY_LIST else bytes(self.tags),
             **more,
         )
+        if self.clock_time is not None:
+            made.clock_raw = microseconds(self.clock_time)
+        return made
 
 
 class ReadSnapshot(ReadPayload):
@@ -218,10 +233,6 @@ class ReadSnapshot(ReadPayload):
 def microseconds(time: datetime) -> int:
     """Convert a timestamp from a response to microseconds since 1970."""
     return (time - _EPOCH) // _MICROSECOND
-
-
-def _stored(content_type: str) -> str | None:
-    return None if content_type == JSON else content_type
 
 
 # -- printed by commands ---------------------------------------------------------------------------

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 import msgspec
 import pytest
 
 from shoal.model import event_json
 from shoal.model.event_json import ReadEvent, ReadSnapshot, RecordedEvent, SavedSnapshot
-from shoal.types import JSON
+from shoal.types import JSON, Event
 
 
 @pytest.mark.parametrize(("written", "read"), [(RecordedEvent, ReadEvent), (SavedSnapshot, ReadSnapshot)])
@@ -39,3 +41,14 @@ def test_a_decoded_event_is_encoded_and_printed_unchanged(payload):
     event = msgspec.json.decode(msgspec.json.encode(sent), type=ReadEvent).event()
     for shown in (event_json.event(event, JSON), event_json.event_fields(event)):
         assert msgspec.json.decode(msgspec.json.encode(shown)) == sent
+
+
+@pytest.mark.parametrize("clock_us", [None, 2_000_001])
+def test_an_event_without_optional_parts_has_empty_fields_and_is_read_back_without_them(clock_us):
+    event_id = UUID("01234567-89ab-7def-8123-456789abcdef")
+    stored = Event("greenhouse", 3, 7, event_id.bytes, "measured", 2_000_001, b"21.50", clock_raw=clock_us)
+    text = msgspec.json.encode(event_json.event(stored, JSON))
+    fields = msgspec.json.decode(text)
+    assert (fields["tags"], fields["metadata"], "clock_time" in fields) == ([], {}, False)
+    expected = Event("greenhouse", 3, 7, str(event_id), "measured", 2_000_001, b"21.50")
+    assert msgspec.json.decode(text, type=ReadEvent).event() == expected
