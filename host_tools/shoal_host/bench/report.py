@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from importlib.util import find_spec
 from typing import Any, Final
 
+import click
 import msgspec
 
 import shoal
@@ -48,7 +48,7 @@ def as_text(rows: Sequence[Row], found: dict[str, Any]) -> str:
     )
     verdict = f"\n{found['met']} of {found['judged']} rows with a target meet it.\n"
     lines = [line for row in rows for line in _lines(row)]
-    return title + (_rich(lines) if sys.stdout.isatty() and find_spec("rich") else _plain(lines)) + verdict
+    return title + _table(lines) + verdict
 
 
 def _busy(percent: float) -> str:
@@ -85,25 +85,11 @@ def number(value: float) -> str:
     return f"{value:.0f}" if abs(value) >= 100 else f"{value:.1f}" if abs(value) >= 10 else f"{value:.3f}"
 
 
-def _plain(lines: list[tuple[str, ...]]) -> str:
+def _table(lines: list[tuple[str, ...]]) -> str:
     table = [_COLUMNS, *lines]
     widths = [max(len(line[column]) for line in table) for column in range(len(_COLUMNS))]
     shown = ["  ".join(cell.ljust(width) for cell, width in zip(line, widths, strict=True)) for line in table]
-    return "".join(f"{line.rstrip()}\n" for line in shown)
-
-
-def _rich(lines: list[tuple[str, ...]]) -> str:
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(box=None, pad_edge=False, header_style="bold")
-    for column in _COLUMNS:
-        table.add_column(column, overflow="fold")
-    styles = {"met": "green", "NOT MET": "bold red"}
-    for line in lines:
-        table.add_row(*(Text(cell, style=styles.get(cell, "")) for cell in line))
-    console = Console()
-    with console.capture() as captured:
-        console.print(table)
-    return captured.get()
+    text = "".join(f"{line.rstrip()}\n" for line in shown)
+    return (
+        text.replace("NOT MET", click.style("NOT MET", fg="red", bold=True)) if sys.stdout.isatty() else text
+    )

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory, mkdtemp
+from tempfile import TemporaryDirectory
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -92,14 +91,6 @@ class Bench:
     build_large: Callable[[Bench], Awaitable[Large]]
     release: Path | None = None
     _large: Large | None = None
-
-    def fresh(self, name: str) -> Path:
-        """Create a new, empty directory for one measurement."""
-        return Path(mkdtemp(prefix=f"{name}-", dir=self.directory))
-
-    def done_with(self, path: Path) -> None:
-        """Remove a directory that `fresh` created."""
-        shutil.rmtree(path)
 
     @contextmanager
     def scratch(self, name: str) -> Iterator[Path]:

@@ -5,28 +5,25 @@ from __future__ import annotations
 import asyncio
 import gc
 import gzip
+import re
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from itertools import cycle
+from typing import Any, Final
 
 import msgspec
 
 from shoal.base.futures import fail
+from shoal.store.api import Store
 from shoal_host.bench.harness.processes import on_best_loop
-from shoal_host.bench.harness.rows import (
-    Spread,
-    latency_details,
-    percentile,
-)
-from shoal_host.bench.harness.workload import COMMON_TYPE, RARE_TYPE, Append, payload, writer
-
-if TYPE_CHECKING:
-    from shoal.store.api import Store
+from shoal_host.bench.harness.rows import Spread, latency_details, percentile, timed
+from shoal_host.bench.harness.workload import COMMON_TYPE, Append, mixed_type, payload, writer
 
 _encode: Final = msgspec.json.Encoder().encode
 _HEAD_END: Final = b"\r\n\r\n"
+_LENGTH: Final = re.compile(rb"\r\ncontent-length: *(\d+)", re.IGNORECASE)
 _SUCCESS: Final = b"HTTP/1.1 20"
 WARM_UP_S: Final = 0.3
 WRITERS: Final = 64
@@ -76,7 +73,8 @@ class Connection(asyncio.Protocol):
         head_end = self._buffer.find(_HEAD_END)
         if head_end < 0:
             return
-        end = head_end + len(_HEAD_END) + content_length(self._buffer[:head_end])
+        length = _LENGTH.search(self._buffer, 0, head_end)
+        end = head_end + len(_HEAD_END) + (int(length[1]) if length else 0)
         if len(self._buffer) < end:
             return
         if not self._buffer.startswith(_SUCCESS):
@@ -95,24 +93,10 @@ class Connection(asyncio.Protocol):
             self._transport.close()
 
 
-def content_length(head: bytes) -> int:
-    """The content length in a response's headers, or 0 if there is none."""
-    for line in head.split(b"\r\n"):
-        name, _, value = line.partition(b":")
-        if name.lower() == b"content-length":
-            return int(value)
-    return 0
-
-
-def post(path: str, body: bytes) -> bytes:
-    """Encode a POST request."""
-    return request("POST", path, body)
-
-
-def request(method: str, path: str, body: bytes = b"", accept: str = "*/*", headers: str = "") -> bytes:
-    """Encode a request with an optional JSON body. Each line of `headers` must end with CRLF."""
+def post(path: str, body: bytes, headers: str = "") -> bytes:
+    """Encode a POST request with a JSON body. Each line of `headers` must end with CRLF."""
     head = (
-        f"{method} {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nAccept: {accept}\r\n"
+        f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Type: application/json\r\nAccept: */*\r\n"
         f"{headers}Content-Length: {len(body)}\r\n\r\n"
     )
     return head.encode() + body
@@ -161,7 +145,7 @@ async def run_sites(ports: list[int], sites: int, seconds: float, batch: int) ->
             for at in range(batch)
         ]
         body = gzip.compress(_encode({"events": events}), compresslevel=1)
-        return request("POST", "/v1/copies", body, headers="Content-Encoding: gzip\r\n")
+        return post("/v1/copies", body, headers="Content-Encoding: gzip\r\n")
 
     return await _measure(_converse(ports, [partial(next_request, site) for site in range(sites)]))
 
@@ -177,14 +161,9 @@ async def _measure(requests: Awaitable[list[float]]) -> Load:
 async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]]) -> list[float]:
     """Run each client on its own connection until it finishes. Returns the latency of each request."""
     loop = asyncio.get_running_loop()
-    protocols = []
-    for number, next_request in enumerate(clients):
-        _, protocol = await loop.create_connection(
-            lambda made=next_request: Connection(made),  # type: ignore[misc]
-            "127.0.0.1",
-            ports[number % len(ports)],
-        )
-        protocols.append(protocol)
+    protocols = [Connection(client) for client in clients]
+    for protocol, port in zip(protocols, cycle(ports)):
+        await loop.create_connection(partial(lambda made: made, protocol), "127.0.0.1", port)
     await asyncio.gather(*(protocol.done for protocol in protocols))
     return [took for protocol in protocols for took in protocol.took_s]
 
@@ -206,15 +185,13 @@ async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long
         stream_id = long_stream if start < long_events else f"stream-{start // 1_000 % 100}"
         body = _encode(
             [
-                {"event_type": RARE_TYPE if at % every == every - 1 else COMMON_TYPE, "data": payload(at)}
+                {"event_type": mixed_type(at, every), "data": payload(at)}
                 for at in range(start, min(start + 1_000, events))
             ]
         )
         return post(f"/v1/streams/{stream_id}?expected_version=-2", body)
 
-    began = time.perf_counter()
-    await _converse([port], [next_request] * 4)
-    return time.perf_counter() - began
+    return await timed(_converse([port], [next_request] * 4))
 
 
 async def append_for(store: Store, seconds: float, writers: int, batch: int, prefix: str) -> Load:

@@ -7,16 +7,16 @@ import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from functools import wraps
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Final, Literal, ParamSpec, TypeVar
+from typing import Any, Final, Literal, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
 
 from shoal_host.local.children import poll, spawn, terminate, unless_exited
-from shoal_host.local.cluster_layout import shoald_arguments
+from shoal_host.local.cluster_layout import free_port, shoald_arguments
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -69,10 +69,21 @@ async def call(kind: type[T], function: Callable[..., Any], *arguments: Any, env
     return msgspec.json.decode(out.rstrip().rpartition(b"\n")[2], type=kind)
 
 
-def shoald(data_dir: Path, port: int) -> AbstractAsyncContextManager[int]:
-    """Run `shoald` for the duration of the block, and yield its process id. Raises JobFailed."""
+class Node(NamedTuple):
+    """A running `shoald`."""
+
+    pid: int
+    port: int
+    url: str
+
+
+@asynccontextmanager
+async def shoald(data_dir: Path) -> AsyncIterator[Node]:
+    """Run `shoald` on a free port for the duration of the block. Raises JobFailed."""
+    port = free_port()
     command = [sys.executable, *shoald_arguments(data_dir, f"127.0.0.1:{port}")]
-    return program(command, port, data_dir.with_name(f"{data_dir.name}.log"))
+    async with program(command, port, data_dir.with_name(f"{data_dir.name}.log")) as pid:
+        yield Node(pid, port, f"http://127.0.0.1:{port}")
 
 
 @asynccontextmanager

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Awaitable, Iterable, Sequence
 from typing import Any, Self
 
 import msgspec
@@ -110,6 +111,19 @@ def compared(name: str, what: str, unit: str, pairs: Pairs, against: str, **deta
     ratios = Spread.of(one / other for one, other in zip(ours, theirs, strict=True))
     ratio = Ratio(ratios.median, against, statistics.median(theirs))
     return Row(name, what, unit, Spread.of(ours), ratio, details={"ratio": ratios, **details})
+
+
+async def timed(work: Awaitable[object]) -> float:
+    """Return the seconds that awaiting `work` takes."""
+    began = time.perf_counter()
+    await work
+    return time.perf_counter() - began
+
+
+def check_count(what: str, found: int, expected: int) -> None:
+    """Raise RuntimeError if a measurement handled too few or too many events, because its figure would be wrong."""
+    if found != expected:
+        raise RuntimeError(f"{found:,} events were {what} instead of {expected:,}")
 
 
 def percentile(values: list[float], percent: float) -> float:

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import msgspec
 
+from shoal.store.api import Store
 from shoal.types import NO_STREAM, NewEvent
-
-if TYPE_CHECKING:
-    from shoal.store.api import Store
 
 COMMON_TYPE: Final = "reading-taken"
 RARE_TYPE: Final = "alarm-raised"
@@ -42,14 +40,18 @@ def new_events(start: int, count: int, event_type: str = COMMON_TYPE) -> list[Ne
     return [NewEvent(event_type, payload(number)) for number in range(start, start + count)]
 
 
+def mixed_type(number: int, every: int) -> str:
+    """Return the type of an event in a store where one event in `every` is rare."""
+    return RARE_TYPE if number % every == every - 1 else COMMON_TYPE
+
+
 def shape_label(writers: int, batch: int) -> str:
     """Describe a workload for the report."""
     return f"{writers} writer{'s' * (writers > 1)}, {batch} event{'s' * (batch > 1)} per append"
 
 
-def writer(store: Store, stream_id: str, batch: int = 1) -> Append:
+def writer(store: Store, stream_id: str, batch: int = 1, version: int = NO_STREAM) -> Append:
     """Return a function that appends `batch` events, with the previous append's result as the expected version."""
-    version = int(NO_STREAM)
 
     async def append() -> None:
         nonlocal version

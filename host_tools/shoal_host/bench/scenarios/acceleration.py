@@ -14,10 +14,9 @@ from shoal.accel import native
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.processes import call, shoald
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
-from shoal_host.bench.harness.workload import new_events, payload_json
+from shoal_host.bench.harness.rows import Row, at_most, check_count, compared, percentile, timed
+from shoal_host.bench.harness.workload import payload_json, writer
 from shoal_host.bench.scenarios.footprint import resident_bytes
-from shoal_host.local.cluster_layout import free_port
 
 _ITEMS: Final = 10_000
 _STREAM: Final = "meter"
@@ -34,17 +33,15 @@ async def modules(bench: Bench) -> list[Row]:
             await call(_Timings, time_calls, bench.sizes.probe_s, environ=os.environ | variables)
             for variables in ({native.PURE_VARIABLE: ""}, _PURE)
         ]
-        for _ in range(PHASES)
+        for _ in range(bench.sizes.phases)
     ]
     rows = []
     for name, (what, is_native, _) in phases[0][0].items():
         if not is_native:
             rows.append(Row(name, what, problem="its native library is missing: see docs/acceleration.md"))
             continue
-        fast, pure = (Spread.of(1 / phase[side][name][2] for phase in phases) for side in (0, 1))
-        ratio = Ratio(fast.median / pure.median, "the pure version", pure.median)
-        target = at_least(f"{_FASTER}x as fast as that", ratio.value, _FASTER)
-        rows.append(Row(name, what, "calls/s", fast, ratio, (target,)))
+        pairs = [(1 / fast[name][2], 1 / pure[name][2]) for fast, pure in phases]
+        rows.append(compared(name, what, "calls/s", pairs, "the pure version").ratio_at_least(_FASTER))
     return rows
 
 
@@ -103,40 +100,31 @@ def _fields(number: int) -> dict[str, Any]:
 
 async def long_aggregate(bench: Bench) -> list[Row]:
     """Aggregate one long stream over HTTP, first alone and then while a writer appends to another stream."""
-    directory, events, port = bench.fresh("aggregate"), bench.sizes.large_events, free_port()
-    data_dir, took_s, appends_s = directory / "data", list[float](), list[float]()
-    await call(type(None), fill_meter, str(data_dir), events)
-    plain_rate = await call(
-        float, fold_pages, str(data_dir), max(1, events // 10), environ=os.environ | _PURE
+    events, took_s, appends_s = bench.sizes.large_events, [], []
+    with bench.scratch("aggregate") as directory:
+        data_dir = directory / "data"
+        await call(type(None), fill_meter, str(data_dir), events)
+        plain = await call(float, fold_pages, str(data_dir), max(1, events // 10), environ=os.environ | _PURE)
+        async with shoald(data_dir) as node, shoal.connect(node.url, timeout_ms=600_000) as store:
+            await store.aggregate(_STREAM, at=events // 10)
+            tenth_bytes = resident_bytes(node.pid, "VmHWM")
+            for _ in range(PHASES):
+                began = time.perf_counter()
+                check_count("aggregated", (await store.aggregate(_STREAM)).state["count"], events)
+                took_s.append(time.perf_counter() - began)
+            grown_mb = (resident_bytes(node.pid, "VmHWM") - tenth_bytes) / 1e6
+            folding, append = asyncio.ensure_future(store.aggregate(_STREAM)), writer(store, "other")
+            while not folding.done():
+                appends_s.append(await timed(append()))
+            await folding
+    what, pairs = (
+        f"aggregate {events:,} events of four fields over HTTP",
+        [(events / s, plain) for s in took_s],
     )
-    async with (
-        shoald(data_dir, port) as pid,
-        shoal.connect(f"http://127.0.0.1:{port}", timeout_ms=600_000) as store,
-    ):
-        await store.aggregate(_STREAM, at=events // 10)
-        tenth_bytes = resident_bytes(pid, "VmHWM")
-        for _ in range(PHASES):
-            began = time.perf_counter()
-            if (counted := (await store.aggregate(_STREAM)).state["count"]) != events:
-                raise RuntimeError(f"the aggregate counted {counted} events out of {events}")
-            took_s.append(time.perf_counter() - began)
-        grown_mb = (resident_bytes(pid, "VmHWM") - tenth_bytes) / 1e6
-        folding = asyncio.ensure_future(store.aggregate(_STREAM))
-        while not folding.done():
-            began = time.perf_counter()
-            await store.streams.append("other", ANY_VERSION, new_events(0, 1))
-            appends_s.append(time.perf_counter() - began)
-        await folding
-    bench.done_with(directory)
-    rate, p99_ms = Spread.of(events / s for s in took_s), percentile(appends_s, 99) * 1000
-    targets = (
-        at_least(f"{_FASTER}x as fast as that", rate.median / plain_rate, _FASTER),
-        at_most("20 MB more than for a tenth of the events", grown_mb, 20),
-        at_most("p99 of an append meanwhile 50 ms", p99_ms, 50),
-    )
-    ratio = Ratio(rate.median / plain_rate, "reading pages and folding in Python", plain_rate)
-    what = f"aggregate {events:,} events of four fields over HTTP"
-    return [Row("aggregate", what, "events/s", rate, ratio, targets, {"seconds": Spread.of(took_s)})]
+    row = compared("aggregate", what, "events/s", pairs, "reading pages and folding in Python")
+    memory = at_most("20 MB more than for a tenth of the events", grown_mb, 20)
+    latency = at_most("p99 of an append meanwhile 50 ms", percentile(appends_s, 99) * 1000, 50)
+    return [row.ratio_at_least(_FASTER).must(memory, latency)]
 
 
 async def fill_meter(directory: str, events: int) -> None:

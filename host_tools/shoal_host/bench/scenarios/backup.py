@@ -13,14 +13,13 @@ from typing import Final
 import msgspec
 
 from shoal_host.bench.harness import load
-from shoal_host.bench.harness.bench import PHASES, Bench
+from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import call, shoald
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
-from shoal_host.local.cluster_layout import free_port
+from shoal_host.bench.harness.rows import Row, compared
 
 _CONNECTIONS: Final = 8
 _SLOW_BYTES_S: Final = 1_000_000
-_MB: Final = 1_000_000
+_READERS: Final = ("alone", "fast", "slow")
 _PIECE_BYTES: Final = 1024 * 1024
 
 
@@ -31,22 +30,22 @@ class Saved(msgspec.Struct, frozen=True):
     seconds: float
 
 
-def save(port: int, path: str) -> Saved:
-    """Download a full backup into a file. Runs in a child process."""
+def save(directory: str, port: int) -> Saved:
+    """Download a full backup into the file `backup`. Runs in a child process."""
     began = time.perf_counter()
     connection = http.client.HTTPConnection("127.0.0.1", port)
     connection.request("GET", "/v1/backup")
-    with Path(path).open("wb") as file:
+    with Path(directory, "backup").open("wb") as file:
         shutil.copyfileobj(connection.getresponse(), file, _PIECE_BYTES)
         os.fsync(file.fileno())
         return Saved(file.tell(), time.perf_counter() - began)
 
 
-def copy(directory: str, path: str) -> Saved:
+def copy(directory: str, databases: str) -> Saved:
     """Concatenate the database files into one file, as a baseline. Runs in a child process."""
     began = time.perf_counter()
-    with Path(path).open("wb") as file:
-        for each in sorted(Path(directory).rglob("*")):
+    with Path(directory, "backup").open("wb") as file:
+        for each in sorted(Path(databases).rglob("*")):
             if each.is_file():
                 with each.open("rb") as source:
                     shutil.copyfileobj(source, file, _PIECE_BYTES)
@@ -74,56 +73,31 @@ def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
 
 async def rows(bench: Bench) -> list[Row]:
     """Compare a backup with a file copy. Also measure append latency during fast and slow backups, and without any."""
-    large, directory = await bench.large(), bench.fresh("backup")
-    port, sizes = free_port(), bench.sizes
-    saved: list[Saved] = []
-    copied: list[Saved] = []
-    took: dict[str, list[float]] = {"alone": [], "fast": [], "slow": []}
-    async with shoald(large.data_dir, port):
-        await call(load.Load, load.run_load, [port], _CONNECTIONS, 0.3, f"{directory.name}-warm")
-        for _ in range(PHASES):
-            for found, job, source in ((copied, copy, str(large.data_dir / "db")), (saved, save, port)):
-                path = directory / "saved"
-                found.append(await call(Saved, job, source, str(path)))
-                path.unlink()
-        for turn in range(max(PHASES, sizes.idle_pairs // 10)):
-            for name, found_s in took.items():
-                stream = f"{directory.name}-{name}-{turn}"
-                found_s.append(await _p99_s(port, sizes.phase_s, stream, name))
-    bench.done_with(directory)
-    speed = Spread.of(one.size / one.seconds / _MB for one in saved)
-    files = Spread.of(one.size / one.seconds / _MB for one in copied)
-    slower = Spread.of(one.seconds / other.seconds for one, other in zip(saved, copied, strict=True))
-    return [
-        Row(
-            "backup",
-            f"a backup of {large.events:,} events",
-            "MB/s",
-            speed,
-            Ratio(speed.median / files.median, "copying the files of the databases", files.median),
-            details={
-                "times_as_long_as_copying": slower,
-                "bytes": saved[-1].size,
-                "bytes_of_files": copied[-1].size,
-            },
-        ),
-        *(_latency_row(name, took[name], took["alone"]) for name in ("fast", "slow")),
-    ]
-
-
-def _latency_row(name: str, took_s: list[float], alone_s: list[float]) -> Row:
-    p99 = Spread.of(each * 1000 for each in took_s)
-    alone = Spread.of(each * 1000 for each in alone_s)
-    ratio = Spread.of(each / other for each, other in zip(took_s, alone_s, strict=True))
-    return Row(
-        f"backup-appends-{name}",
-        f"p99 of an append while a {name} reader takes backups",
-        "ms",
-        p99,
-        Ratio(ratio.median, "without", alone.median),
-        (at_most("2x that", ratio.median, 2.0),),
-        {"ratio": ratio},
-    )
+    large, sizes = await bench.large(), bench.sizes
+    async with shoald(large.data_dir) as node:
+        await call(load.Load, load.run_load, [node.port], _CONNECTIONS, 0.3, "backup-warm")
+        copies = [
+            (
+                await bench.run_job(Saved, save, node.port),
+                await bench.run_job(Saved, copy, str(large.data_dir / "db")),
+            )
+            for _ in range(sizes.phases)
+        ]
+        turns = [
+            {
+                name: await _p99_s(node.port, sizes.phase_s, f"backup-{name}-{turn}", name) * 1000
+                for name in _READERS
+            }
+            for turn in range(max(sizes.phases, sizes.idle_pairs // 10))
+        ]
+    speeds = [[each.size / each.seconds / 1e6 for each in pair] for pair in copies]
+    what, against = f"a backup of {large.events:,} events", "copying the files of the databases"
+    found = [compared("backup", what, "MB/s", speeds, against, bytes=copies[-1][0].size)]
+    for name in _READERS[1:]:
+        what = f"p99 of an append while a {name} reader takes backups"
+        pairs = [(turn[name], turn["alone"]) for turn in turns]
+        found.append(compared(f"backup-appends-{name}", what, "ms", pairs, "without").ratio_at_most(2))
+    return found
 
 
 async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:

@@ -9,7 +9,7 @@ from typing import Final
 import shoal
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
+from shoal_host.bench.harness.rows import Row, check_count, compared
 
 _DEPTH: Final = 1_000
 _REPEATS: Final = 15
@@ -19,11 +19,10 @@ async def chain(bench: Bench) -> list[Row]:
     """Read a chain whose events are spread evenly over a small store, and over one that is ten times as large."""
     events = bench.sizes.large_events
     depth = min(_DEPTH, events // 100)
-    small, large = map(Spread.of, await bench.run_job(list[list[float]], chain_ms, events, depth))
-    ratio = Ratio(large.median / small.median, f"among {events // 10:,}", small.median)
-    targets = (at_most("100 ms", large.median, 100), at_most("1.5x that", ratio.value, 1.5))
+    small, large = await bench.run_job(list[list[float]], chain_ms, events, depth)
+    what, pairs = f"a chain of depth {depth:,} among {events:,} events", zip(large, small, strict=True)
     return [
-        Row("causation", f"a chain of depth {depth:,} among {events:,} events", "ms", large, ratio, targets)
+        compared("causation", what, "ms", pairs, f"among {events // 10:,}").at_most(100).ratio_at_most(1.5)
     ]
 
 
@@ -46,6 +45,5 @@ async def chain_ms(directory: str, events: int, depth: int) -> list[list[float]]
             began = time.perf_counter()
             length = len((await store.causation.get_chain(f"link-{depth - 1}")).events)
             took_ms.append((time.perf_counter() - began) * 1000)
-            if length != depth:
-                raise RuntimeError(f"the chain has {length} events instead of {depth}")
+            check_count("in the chain", length, depth)
     return found

@@ -18,7 +18,7 @@ import psutil
 
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import program, shoald
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most
+from shoal_host.bench.harness.rows import Row, at_most, compared, timed
 from shoal_host.local.children import poll
 from shoal_host.local.cluster_layout import free_port
 
@@ -70,30 +70,27 @@ async def backlog_memory(bench: Bench) -> list[Row]:
     """Compare a node's peak memory while sending a large backlog and while sending one a tenth of the size."""
     events = bench.sizes.large_events
     small, large = [await bench.run_job(float, peak_megabytes, count) for count in (events // 10, events)]
-    ratio = Ratio(large / small, f"a backlog of {events // 10:,}", small)
-    target = at_most("at most 10 MB more", large - small, 10)
     what = f"RSS while an output sends {events:,} events"
-    return [Row("output-memory", what, "MB", Spread.of([large]), ratio, (target,))]
+    row = compared("output-memory", what, "MB", [(large, small)], f"a backlog of {events // 10:,}")
+    return [row.must(at_most("at most 10 MB more", large - small, 10))]
 
 
 async def _compare(
     bench: Bench, name: str, what: str, job: Callable[..., Any], against: str, share: float, most: int = 10**9
 ) -> list[Row]:
     events = min(bench.sizes.catch_up_events, most)
-    phases = await bench.run_phases(list[float], job, events)
-    rate, other = (Spread.of(events / phase[side] for phase in phases) for side in (0, 1))
-    ratio = Ratio(Spread.of(theirs / ours for ours, theirs in phases).median, against, other.median)
-    return [
-        Row(name, what, "events/s", rate, ratio, (at_least(f"{share} of that rate", ratio.value, share),))
+    pairs = [
+        [events / took_s for took_s in phase] for phase in await bench.run_phases(list[float], job, events)
     ]
+    return [compared(name, what, "events/s", pairs, against).ratio_at_least(share)]
 
 
 class _Node:
     """A running shoald."""
 
-    def __init__(self, session: aiohttp.ClientSession, port: int, pid: int) -> None:
+    def __init__(self, session: aiohttp.ClientSession, url: str, pid: int) -> None:
         self._session = session
-        self.url = f"http://127.0.0.1:{port}"
+        self.url = url
         self.process = psutil.Process(pid)
 
     async def call(self, method: str, path: str, body: bytes | None = None) -> bytes:
@@ -105,12 +102,7 @@ class _Node:
 
     async def post_s(self, path: str, bodies: Iterable[bytes]) -> float:
         """Post each body, and return the seconds that the node took, without the time for making the bodies."""
-        took_s = 0.0
-        for body in bodies:
-            began = time.perf_counter()
-            await self.call("POST", path, body)
-            took_s += time.perf_counter() - began
-        return took_s
+        return sum([await timed(self.call("POST", path, body)) for body in bodies])
 
     async def define(self, kind: str, **definition: Any) -> None:
         await self.call("PUT", f"/v1/{kind}/bench", msgspec.json.encode(definition))
@@ -118,23 +110,35 @@ class _Node:
     async def has(self, events: int) -> bool:
         return bool(msgspec.json.decode(await self.call("GET", "/v1/events?limit=1"))["head"] >= events)
 
-    async def has_sent(self, events: int) -> bool:
-        [output] = msgspec.json.decode(await self.call("GET", "/v1/outputs"))["outputs"]
-        return bool(output["status"]["transferred"] >= events)
+    async def output_s(self, url: str, events: int) -> float:
+        """Define an output, and return the seconds that `events` take at its speed once it is running.
+
+        The time until its first progress is left out, because the baseline has no such start: imports,
+        connecting and creating tables.
+        """
+        progress = {0: time.perf_counter()}
+
+        async def done() -> bool:
+            [output] = msgspec.json.decode(await self.call("GET", "/v1/outputs"))["outputs"]
+            progress.setdefault(output["status"]["transferred"], time.perf_counter())
+            return max(progress) >= events
+
+        await self.define("outputs", url=url)
+        await _seconds_until(done)
+        last = max(progress)
+        first = min(progress.keys() - {0, last}, default=0)
+        return (progress[last] - progress[first]) * events / (last - first)
 
 
 @asynccontextmanager
 async def _node(directory: str, name: str) -> AsyncIterator[_Node]:
-    port = free_port()
-    async with shoald(Path(directory, name), port) as pid, aiohttp.ClientSession() as session:
-        yield _Node(session, port, pid)
+    async with shoald(Path(directory, name)) as node, aiohttp.ClientSession() as session:
+        yield _Node(session, node.url, node.pid)
 
 
 async def _seconds_until(done: Callable[[], Any]) -> float:
-    began = time.perf_counter()
     async with asyncio.timeout(_PATIENCE_S):
-        await poll(done, 0.02)
-    return time.perf_counter() - began
+        return await timed(poll(done, 0.02))
 
 
 def _batches(events: int) -> Iterable[range]:
@@ -176,8 +180,10 @@ async def send_events(directory: str, events: int) -> Seconds:
     """Fill a node, and let it send its events to another. Runs in a child process."""
     async with _node(directory, "target") as target, _node(directory, "source") as source:
         theirs = await _fill_s(source, events)
-        await source.define("outputs", url=f"shoal+{target.url}")
-        return await _seconds_until(lambda: target.has(events)), theirs
+        ours = await source.output_s(f"shoal+{target.url}", events)
+        if not await target.has(events):
+            raise RuntimeError("some events did not arrive")
+    return ours, theirs
 
 
 async def peak_megabytes(directory: str, events: int) -> float:
@@ -217,8 +223,7 @@ async def send_rows(directory: str, events: int) -> Seconds:
         server = [*user, str(initdb.with_name("postgres")), *options]
         async with program(server, port, Path(directory, "log")), _node(directory, "source") as node:
             await _fill_s(node, events)
-            await node.define("outputs", url=url)
-            ours = await _seconds_until(lambda: node.has_sent(events))
+            ours = await node.output_s(url, events)
             database = await asyncpg.connect(url)
             rows = [tuple(row) for row in await database.fetch("SELECT * FROM shoal_events")]
             await database.execute("CREATE TABLE plain (LIKE shoal_events INCLUDING ALL)")

@@ -9,11 +9,8 @@ from typing import Any
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WARM_UP_S, WRITERS, Load, load_details, run_load
 from shoal_host.bench.harness.processes import call, on_best_loop, program, shoald
-from shoal_host.bench.harness.rows import (
-    Row,
-    compared,
-)
-from shoal_host.local.cluster_layout import free_ports
+from shoal_host.bench.harness.rows import Row, compared
+from shoal_host.local.cluster_layout import free_port
 
 
 @on_best_loop
@@ -35,10 +32,11 @@ async def serve_empty(port: int) -> None:
 
 async def appends(bench: Bench) -> list[Row]:
     """Measure appends over 64 keep-alive connections, with 1 event per request."""
-    ports, seconds = free_ports(2), bench.sizes.phase_s
-    serve = [sys.executable, "-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{ports[1]}]"]
+    empty_port, seconds = free_port(), bench.sizes.phase_s
+    serve = [sys.executable, "-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{empty_port}]"]
     with bench.scratch("http") as directory:
-        async with shoald(directory / "data", ports[0]), program(serve, ports[1], directory / "empty.log"):
+        async with shoald(directory / "data") as node, program(serve, empty_port, directory / "empty.log"):
+            ports = (node.port, empty_port)
             _warm_up, *found = [
                 [await call(Load, run_load, [port], WRITERS, duration_s, f"stream-{phase}") for port in ports]
                 for phase, duration_s in enumerate([min(WARM_UP_S, seconds)] + [seconds] * bench.sizes.phases)

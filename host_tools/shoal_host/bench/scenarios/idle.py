@@ -9,77 +9,43 @@ import os
 import statistics
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, NamedTuple
 
-import msgspec
-
+import shoal
+from shoal.store.local import LocalStore
+from shoal.types import SubscriptionType
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.load import append_for
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
+from shoal_host.bench.harness.load import WRITERS, append_for
+from shoal_host.bench.harness.rows import Row, at_most, compared, measured, timed
 from shoal_host.bench.harness.workload import new_events
 from shoal_host.bench.scenarios.footprint import resident_bytes
 
-if TYPE_CHECKING:
-    from shoal.store.local import LocalStore
-    from shoal.types import SubscriptionType
-
 IDLE: Final = 1_000
-_WRITERS: Final = 64
 _ROUNDS: Final = 8
 _WAIT_MS: Final = 600_000
-_MB: Final = 1_000_000
 _PAUSE_S: Final = 0.15
 """How long to append before measuring resumes, so that the new subscriptions are written to the database first."""
 
 
-class Idle(msgspec.Struct, frozen=True):
-    """The results of the benchmark of idle subscriptions.
+class Idle(NamedTuple):
+    """The rates with and without idle subscriptions, the added share of garbage collection, and the added memory."""
 
-    - `alone`, `with_idle`: the append rates of a store without idle subscriptions and of a store with them.
-    - `collecting_before`, `collecting`: the share of time in garbage collection, before and after subscribing.
-    - `more_bytes`: the memory that the subscriptions added.
-    """
-
-    alone: list[float]
-    with_idle: list[float]
-    collecting_before: float
+    pairs: list[tuple[float, float]]
     collecting: float
     more_bytes: int
 
 
 async def idle(bench: Bench) -> list[Row]:
     """Compare the append rate of 64 writers on a store with 1,000 idle subscriptions and on a store without any."""
-    found = await bench.run_job(Idle, idle_phases, bench.sizes.idle_pairs)
-    alone = Spread.of(found.alone)
-    ratios = [with_idle / other for with_idle, other in zip(found.with_idle, found.alone, strict=True)]
-    collecting = found.collecting - found.collecting_before
+    pairs, collecting, more_bytes = await bench.run_job(Idle, idle_phases, bench.sizes.idle_pairs)
+    ratios = [ours / other for ours, other in pairs]
     slower = (1 - statistics.median(ratios) + collecting) * 100
-    more = found.more_bytes / _MB
-    details = {
-        "slower_percent": slower,
-        "error_percent": _error_of_median(ratios) * 100,
-        "collecting_percent": collecting * 100,
-        "alone_rate": alone,
-    }
-    ratio = Ratio(1 - slower / 100, f"a store without, in {len(ratios)} pairs of slices", alone.median)
-    return [
-        Row(
-            "subscription-idle",
-            f"64 writers, 1 event, with {IDLE:,} idle subscriptions",
-            "events/s",
-            Spread.of(found.with_idle),
-            ratio,
-            (at_most("5 % slower than without subscriptions", slower, 5),),
-            details,
-        ),
-        Row(
-            "subscription-idle-memory",
-            f"RSS for {IDLE:,} idle subscriptions",
-            "MB",
-            Spread.of([more]),
-            targets=(at_most("20 MB", more, 20),),
-        ),
-    ]
+    details = {"error_percent": _error_of_median(ratios) * 100, "collecting_percent": collecting * 100}
+    what = f"64 writers, 1 event, with {IDLE:,} idle subscriptions"
+    row = compared("subscription-idle", what, "events/s", pairs, "a store without", **details)
+    what = f"RSS for {IDLE:,} idle subscriptions"
+    memory = measured("subscription-idle-memory", what, "MB", [more_bytes / 1e6])
+    return [row.must(at_most("5 % slower, including garbage collection", slower, 5)), memory.at_most(20)]
 
 
 def _error_of_median(values: list[float]) -> float:
@@ -104,56 +70,53 @@ async def idle_phases(directory: str, pairs: int) -> Idle:
     The stores share a process, so comparing them hides the garbage collection that the subscriptions cause. Time in the
     collector is therefore measured separately, before and after subscribing. Runs in a child process.
     """
-    import shoal
-
     place, collector = Path(directory), Collector()
     async with (
         shoal.open(data_dir=place / "alone") as alone,
         shoal.open(data_dir=place / "beside") as with_idle,
     ):
         for store in (alone, with_idle):
-            await append_for(store, _PAUSE_S, writers=_WRITERS, batch=1, prefix="warm")
-        collecting_before = await _collecting(alone, collector, pairs)
-        more, pulls = await _begin_measured(with_idle)
+            await append_for(store, _PAUSE_S, writers=WRITERS, batch=1, prefix="warm")
+        collector.restart()
+        for number in range(pairs):
+            await _slice_rate(alone, f"before-{number}")
+        collecting_before = collector.share()
+        gc.collect()
+        before = resident_bytes(os.getpid())
+        pulls = await _begin(with_idle)
+        more = resident_bytes(os.getpid()) - before
         for store in (alone, with_idle):
-            await append_for(store, _PAUSE_S, writers=_WRITERS, batch=1, prefix="settle")
+            await append_for(store, _PAUSE_S, writers=WRITERS, batch=1, prefix="settle")
         rates: dict[LocalStore, list[float]] = {alone: [], with_idle: []}
-        began_s, began = collector.seconds, time.perf_counter()
+        collector.restart()
         for number in range(pairs):
             for store in (alone, with_idle) if number % 2 else (with_idle, alone):
                 rates[store].append(await _slice_rate(store, f"slice-{number}"))
-        collecting = (collector.seconds - began_s) / (time.perf_counter() - began)
+        collecting = collector.share()
         await _end(pulls)
-    return Idle(rates[alone], rates[with_idle], collecting_before, collecting, more)
+    return Idle(list(zip(rates[with_idle], rates[alone], strict=True)), collecting - collecting_before, more)
 
 
 class Collector:
     """Measures the time that this process spends in the garbage collector."""
 
     def __init__(self) -> None:
-        self.seconds = 0.0
-        self._began = 0.0
+        self._seconds = self._began = self._since = 0.0
         gc.callbacks.append(self._on_collection)
+
+    def restart(self) -> None:
+        """Begin a new measurement."""
+        self._seconds, self._since = 0.0, time.perf_counter()
+
+    def share(self) -> float:
+        """Return the collector's share of the time since `restart`."""
+        return self._seconds / (time.perf_counter() - self._since)
 
     def _on_collection(self, phase: str, _: dict[str, int]) -> None:
         if phase == "start":
             self._began = time.perf_counter()
         else:
-            self.seconds += time.perf_counter() - self._began
-
-
-async def _collecting(store: LocalStore, collector: Collector, slices: int) -> float:
-    began_s, began = collector.seconds, time.perf_counter()
-    for number in range(slices):
-        await _slice_rate(store, f"before-{number}")
-    return (collector.seconds - began_s) / (time.perf_counter() - began)
-
-
-async def _begin_measured(store: LocalStore) -> tuple[int, list[asyncio.Task[Any]]]:
-    gc.collect()
-    before = resident_bytes(os.getpid())
-    pulls = await _begin(store)
-    return resident_bytes(os.getpid()) - before, pulls
+            self._seconds += time.perf_counter() - self._began
 
 
 async def _slice_rate(store: LocalStore, prefix: str) -> float:
@@ -163,25 +126,17 @@ async def _slice_rate(store: LocalStore, prefix: str) -> float:
         for number in range(_ROUNDS):
             await store.streams.append(stream_id, number - 1, new_events(number, 1))
 
-    began = time.perf_counter()
-    await asyncio.gather(*(write(f"{prefix}-{number}") for number in range(_WRITERS)))
-    return _WRITERS * _ROUNDS / (time.perf_counter() - began)
+    writes = (write(f"{prefix}-{number}") for number in range(WRITERS))
+    return WRITERS * _ROUNDS / await timed(asyncio.gather(*writes))
 
 
 async def _begin(store: LocalStore) -> list[asyncio.Task[Any]]:
     """Create all subscriptions, and start a waiting pull on each."""
-    made = selections()
-    subscriptions = store.subscriptions
+    named, calls = {f"idle-{number}": each for number, each in enumerate(selections())}, store.subscriptions
     await asyncio.gather(
-        *(
-            subscriptions.create(kind, selector, f"idle-{number}", start_from="end")
-            for number, (kind, selector) in enumerate(made)
-        )
+        *(calls.create(*selection, name, start_from="end") for name, selection in named.items())
     )
-    pulls = [
-        asyncio.create_task(subscriptions.pull(f"idle-{number}", 100, _WAIT_MS, "consumer"))
-        for number in range(len(made))
-    ]
+    pulls = [asyncio.create_task(calls.pull(name, 100, _WAIT_MS, "consumer")) for name in named]
     await asyncio.sleep(0.05)
     return pulls
 

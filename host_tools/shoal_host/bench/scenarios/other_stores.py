@@ -19,6 +19,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import shoal
+from shoal.storage.dependencies import Dependencies
+from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WARM_UP_S, append_for
 from shoal_host.bench.harness.processes import program
@@ -62,9 +64,6 @@ async def others(bench: Bench) -> list[Row]:
 
 async def shoal_rate(directory: str, seconds: float, writers: int, batch: int, sync_ms: int) -> float:
     """Append to a new store whose journal needs `sync_ms` more for each sync. Runs in a child process."""
-    from shoal.storage.dependencies import Dependencies
-    from shoal.testing.faulty_files import DiskFaults, FaultyFiles
-
     faults = DiskFaults(sync_delay_ms=sync_ms)
     means = Dependencies(files=FaultyFiles(lambda: faults)) if sync_ms else Dependencies()
     async with shoal.open(data_dir=Path(directory), means=means) as store:

@@ -3,60 +3,115 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import AsyncIterable, AsyncIterator
+from contextlib import suppress
 from typing import Final
 
-from shoal_host.bench.harness import sse_load
-from shoal_host.bench.harness.bench import PHASES, Bench
-from shoal_host.bench.harness.processes import call, shoald
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least
-from shoal_host.local.cluster_layout import free_port
+import aiohttp
+import msgspec
+
+from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.processes import call, on_best_loop, shoald
+from shoal_host.bench.harness.rows import Row, Spread, compared, timed
+from shoal_host.bench.harness.workload import COMMON_TYPE, payload
+from shoal_host.local.children import poll
 
 _PACE: Final = 12_000
-_GOAL: Final = 10_000
 _BATCH: Final = 100
 _CONNECTIONS: Final = 4
 _ACK_EVERY: Final = 1_000
+_PATIENCE_S: Final = 60
 _MARGIN_S: Final = 0.5
 """The producer runs this many seconds longer than the reader's measurement."""
 
 
 async def live(bench: Bench) -> list[Row]:
     """Append 12,000 events a second in batches of 100, and push them to a consumer that acks once per 1,000 events."""
-    directory, seconds = bench.fresh("push"), bench.sizes.push_s
-    port = free_port()
-    async with shoald(directory / "data", port):
-        found = [await _phase(port, f"push-{phase}", seconds) for phase in range(PHASES)]
-    bench.done_with(directory)
-    rate = Spread.of(arrived.rate for _, arrived in found)
-    produced = Spread.of(sent.rate for sent, _ in found)
-    ratio = Spread.of(arrived.rate / sent.rate for sent, arrived in found)
-    return [
-        Row(
-            "subscription-live-sse",
-            f"pushed over HTTP while {_PACE:,}/s are appended, {_BATCH} at a time",
-            "events/s",
-            rate,
-            Ratio(ratio.median, "appended meanwhile", produced.median),
-            (at_least(f"{_GOAL:,}/s", rate.median, _GOAL),),
-            {
-                "ratio": ratio,
-                "acks": Spread.of(arrived.acks for _, arrived in found),
-                "reader_cpu": Spread.of(arrived.cpu for _, arrived in found),
-                "producer_cpu": Spread.of(sent.cpu for sent, _ in found),
-            },
-        )
-    ]
-
-
-async def _phase(port: int, name: str, seconds: float) -> tuple[sse_load.Produced, sse_load.Arrived]:
-    """Run the producer and the reader on a new subscription with its own streams."""
-    await sse_load.subscribe(port, name, f"{name}-*")
-    produced, arrived = await asyncio.gather(
-        call(
-            sse_load.Produced,
-            sse_load.produce,
-            *(port, name, seconds + _MARGIN_S, _PACE, _BATCH, _CONNECTIONS),
-        ),
-        call(sse_load.Arrived, sse_load.read, port, name, seconds, _ACK_EVERY),
+    pairs, details, seconds = [], [], bench.sizes.push_s
+    with bench.scratch("push") as directory:
+        async with shoald(directory / "data") as node:
+            for name in (f"push-{phase}" for phase in range(bench.sizes.phases)):
+                produced, (arrived, acks, cpu) = await asyncio.gather(
+                    call(float, produce, node.url, name, seconds + _MARGIN_S),
+                    call(list[float], read, node.url, name, seconds),
+                )
+                pairs.append((arrived, produced))
+                details.append((acks, cpu))
+    acked, busy = map(Spread.of, zip(*details, strict=True))
+    name, what = (
+        "subscription-live-sse",
+        f"pushed over HTTP while {_PACE:,}/s are appended, {_BATCH} at a time",
     )
-    return produced, arrived
+    row = compared(name, what, "events/s", pairs, "appended meanwhile", acks=acked, reader_cpu=busy)
+    return [row.at_least(10_000)]
+
+
+@on_best_loop
+async def produce(url: str, name: str, seconds: float) -> float:
+    """Wait for the reader, then append for `seconds` and return the events per second. Runs in a child process."""
+
+    async def has_reader() -> bool:
+        async with session.get(f"/v1/subscriptions/{name}/stats", raise_for_status=False) as response:
+            return response.ok and bool((await response.json())["consumers"])
+
+    async def append(number: int) -> None:
+        began, sent = time.perf_counter(), 0
+        while (elapsed_s := time.perf_counter() - began) < seconds:
+            await asyncio.sleep(sent * _CONNECTIONS / _PACE - elapsed_s)  # after a delay, this catches up
+            events = [{"event_type": COMMON_TYPE, "data": payload(at)} for at in range(sent, sent + _BATCH)]
+            async with session.post(f"/v1/streams/{name}-{number}?expected_version={sent - 1}", json=events):
+                sent = counts[number] = sent + _BATCH
+
+    counts = [0] * _CONNECTIONS
+    async with _session(url) as session:
+        await asyncio.wait_for(poll(has_reader, 0.02), _PATIENCE_S)
+        took_s = await timed(asyncio.gather(*map(append, range(_CONNECTIONS))))
+    return sum(counts) / took_s
+
+
+@on_best_loop
+async def read(url: str, name: str, seconds: float) -> tuple[float, int, float]:
+    """Count and ack events for `seconds` after the first one arrives. Runs in a child process.
+
+    Returns the events per second, the number of acks, and the CPU use, where 1.0 is a whole core.
+    """
+    path, events, acked, acks = f"/v1/subscriptions/{name}", 0, 0, 0
+    # Allow thousands of unacked events, so that the server need not wait for acks.
+    wanted = {"type": "event_pattern", "selector": f"{name}-*", "start_from": "end", "max_in_flight": 5_000}
+    async with (
+        _session(url) as session,
+        session.put(path, json=wanted),
+        session.get(f"{path}/events?consumer=reader", headers={"Accept": "text/event-stream"}) as response,
+    ):
+        arrivals = count_events(response.content.iter_any())
+        await asyncio.wait_for(anext(arrivals), _PATIENCE_S)
+        began, cpu = time.perf_counter(), time.process_time()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                async for count, position in arrivals:
+                    events += count
+                    if events >= acked + _ACK_EVERY:
+                        async with session.post(f"{path}/ack", json={"position": position}):
+                            acked, acks = events, acks + 1
+        elapsed_s = time.perf_counter() - began
+        return events / elapsed_s, acks, (time.process_time() - cpu) / elapsed_s
+
+
+def _session(url: str) -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(
+        url, raise_for_status=True, json_serialize=lambda value: msgspec.json.encode(value).decode()
+    )
+
+
+async def count_events(pieces: AsyncIterable[bytes]) -> AsyncIterator[tuple[int, int]]:
+    """Yield the number of new server-sent events, and the last one's position. Raises if the stream ends."""
+    rest = b""
+    async for piece in pieces:
+        whole, _, rest = (rest + piece).rpartition(b"\n\n")
+        whole = b"\n" + whole
+        if b"\nevent: end\n" in whole:
+            raise RuntimeError(f"the server ended the stream: {whole[-300:]!r}")
+        if count := whole.count(b"\nid: "):
+            yield count, int(whole.rpartition(b"\nid: ")[2].partition(b"\n")[0])
+    raise ConnectionError("the server closed the connection")

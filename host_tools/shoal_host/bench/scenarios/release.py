@@ -14,7 +14,6 @@ from shoal_host.bench.harness.processes import Environ, JobFailed, call, on_best
 from shoal_host.bench.harness.rows import Row, compared, measured
 from shoal_host.bench.harness.workload import fill
 from shoal_host.bench.scenarios.reads import STREAM, read_whole
-from shoal_host.local.cluster_layout import free_port
 
 
 async def rows(bench: Bench) -> list[Row]:
@@ -65,8 +64,8 @@ async def append_rate(directory: str, seconds: float) -> float:
 @on_best_loop
 async def read_rate(directory: str, seconds: float, events: int) -> float:
     """Return the events per second that `shoal.connect` reads from a node's database. Runs in a child process."""
-    data_dir, port = Path(directory, "data"), free_port()
+    data_dir = Path(directory, "data")
     async with shoal.open(data_dir=data_dir) as local:
         await fill(local, STREAM, events)
-    async with shoald(data_dir, port), shoal.connect(f"http://127.0.0.1:{port}") as store:
+    async with shoald(data_dir) as node, shoal.connect(node.url) as store:
         return (await drive([lambda: read_whole(store, events, touch=False)], seconds)).rate * events

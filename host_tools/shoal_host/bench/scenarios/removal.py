@@ -6,18 +6,15 @@ import asyncio
 import time
 from collections.abc import Awaitable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-import msgspec
-
+from shoal.config import Config, StoreConfig
+from shoal.node.node import Node
+from shoal.store.local import LocalStore
 from shoal.types import ANY_VERSION
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most, percentile
+from shoal_host.bench.harness.rows import Row, compared, percentile, timed
 from shoal_host.bench.harness.workload import fill, new_events
-
-if TYPE_CHECKING:
-    from shoal.node.node import Node
-    from shoal.store.local import LocalStore
 
 _STORE: Final = "main"
 _PAUSE_S: Final = 0.005
@@ -26,40 +23,13 @@ _POLL_S: Final = 1.0
 _TIMEOUT_S: Final = 1_800
 
 
-class Removal(msgspec.Struct, frozen=True):
-    """The duration of a removal, the database size before and after, and append latencies with and without removal."""
-
-    seconds: float
-    bytes_before: float
-    bytes_after: float
-    p99_s: float
-    longest_s: float
-    alone_p99_s: float
-
-
 async def rows(bench: Bench) -> list[Row]:
     """Compare the p99 latency of appends during the removal with the latency before and after it."""
-    events = bench.sizes.large_events // 2
-    found = await bench.run_job(Removal, measure, events, 4 * bench.sizes.phase_s)
-    ratio = found.p99_s / found.alone_p99_s
-    return [
-        Row(
-            "removal",
-            f"p99 of an append while {events:,} events are removed",
-            "ms",
-            Spread.of([found.p99_s * 1000]),
-            Ratio(ratio, "without", found.alone_p99_s * 1000),
-            (at_most("2x that", ratio, 2.0),),
-            msgspec.structs.asdict(found),
-        )
-    ]
+    return [await bench.run_job(Row, measure, bench.sizes.large_events // 2, 4 * bench.sizes.phase_s)]
 
 
-async def measure(directory: str, events: int, alone_s: float) -> Removal:
+async def measure(directory: str, events: int, alone_s: float) -> Row:
     """Fill a stream and remove its events, while one writer appends to another stream. Runs in a child process."""
-    from shoal.config import Config, StoreConfig
-    from shoal.node.node import Node
-
     config = Config(data_dir=Path(directory) / "data", stores=(StoreConfig(_STORE),))
     async with await Node.open(config) as node:
         await fill(node.store(_STORE), "old", events + 1)
@@ -70,7 +40,10 @@ async def measure(directory: str, events: int, alone_s: float) -> Removal:
         during = await _append_during(store, _remove(node))
         after, seconds = _file_bytes(node), time.perf_counter() - began
         alone += await _append_during(store, asyncio.sleep(alone_s))
-    return Removal(seconds, before, after, percentile(during, 99), max(during), percentile(alone, 99))
+    what = f"p99 of an append while {events:,} events are removed"
+    pairs = [(percentile(during, 99) * 1000, percentile(alone, 99) * 1000)]
+    details = {"seconds": seconds, "bytes_before": before, "bytes_after": after, "longest_s": max(during)}
+    return compared("removal", what, "ms", pairs, "without", **details).ratio_at_most(2)
 
 
 async def _append_during(store: LocalStore, work: Awaitable[None]) -> list[float]:
@@ -78,9 +51,7 @@ async def _append_during(store: LocalStore, work: Awaitable[None]) -> list[float
     working = asyncio.ensure_future(work)
     took: list[float] = []
     while not working.done():
-        began = time.perf_counter()
-        await store.streams.append("new", ANY_VERSION, new_events(len(took), 1))
-        took.append(time.perf_counter() - began)
+        took.append(await timed(store.streams.append("new", ANY_VERSION, new_events(len(took), 1))))
         await asyncio.sleep(_PAUSE_S)
     await working
     return took

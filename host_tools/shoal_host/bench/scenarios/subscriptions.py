@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 import shoal
-from shoal.types import NO_STREAM
+from shoal.store.local import LocalStore
+from shoal.types import NO_STREAM, SubscriptionType
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.probe import mean_disk, probe_disk
 from shoal_host.bench.harness.processes import call
@@ -18,15 +19,13 @@ from shoal_host.bench.harness.rows import (
     Row,
     Spread,
     at_most,
+    check_count,
     compared,
     latency_details,
     percentile,
+    timed,
 )
 from shoal_host.bench.harness.workload import COMMON_TYPE, new_events
-
-if TYPE_CHECKING:
-    from shoal.store.local import LocalStore
-    from shoal.types import SubscriptionType
 
 _WARM_UP: Final = 50
 _PAGE: Final = 1_000
@@ -34,9 +33,6 @@ _BLOCK: Final = 1_000
 _KINDS: Final = 100
 """The number of streams in the catch-up benchmark, and also the number of event types besides `COMMON_TYPE`."""
 _OF_EACH: Final = 25
-
-
-# --- latency
 
 
 class Latency(msgspec.Struct, frozen=True):
@@ -71,13 +67,8 @@ async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
         before = probe_disk(place, probe_s)
         arrived, appended, acked = await _delivered_s(store, "stream", events)
         disk = mean_disk(before, probe_disk(place, probe_s))
-    return Latency(
-        percentile(arrived, 50),
-        percentile(arrived, 99),
-        percentile(appended, 50),
-        percentile(acked, 50),
-        disk.p50_s,
-    )
+    append_s, ack_s = percentile(appended, 50), percentile(acked, 50)
+    return Latency(percentile(arrived, 50), percentile(arrived, 99), append_s, ack_s, disk.p50_s)
 
 
 async def _delivered_s(
@@ -113,10 +104,7 @@ async def _delivered_s(
     return [at - start for start, at in zip(began, arrived, strict=True)], appended, acked
 
 
-# --- catching up
-
-
-class Selection(msgspec.Struct, frozen=True):
+class Selection(NamedTuple):
     """What one subscription selects, and how many events match."""
 
     type: SubscriptionType
@@ -164,14 +152,8 @@ def type_at(position: int) -> str:
 
 
 def _selections(events: int) -> list[Selection]:
-    return [
-        selection
-        for number in range(_OF_EACH)
-        for selection in (
-            Selection("stream", f"stream-{number}", events // _KINDS),
-            Selection("event_type", f"type-{number}", events // _KINDS // 2),
-        )
-    ]
+    streams = [Selection("stream", f"stream-{number}", events // _KINDS) for number in range(_OF_EACH)]
+    return streams + [Selection("event_type", f"type-{n}", events // _KINDS // 2) for n in range(_OF_EACH)]
 
 
 async def catch_up_phases(directory: str, events: int) -> list[list[float]]:
@@ -194,18 +176,14 @@ async def _pages_rate(store: LocalStore, events: int) -> float:
     began, seen = time.perf_counter(), 0
     while page := await store.streams.read_all(seen, _PAGE):
         seen += len(page)
-    if seen != events:
-        raise RuntimeError(f"{seen} events read out of {events}")
+    check_count("read", seen, events)
     return seen / (time.perf_counter() - began)
 
 
 async def _delivered_rate(store: LocalStore, selections: list[Selection], prefix: str) -> float:
     """Return the total events per second of all subscriptions, timed from subscribing until the last ack is durable."""
-    began = time.perf_counter()
-    await asyncio.gather(
-        *(_consume(store, selection, f"{prefix}-{number}") for number, selection in enumerate(selections))
-    )
-    return sum(selection.events for selection in selections) / (time.perf_counter() - began)
+    consumers = (_consume(store, each, f"{prefix}-{number}") for number, each in enumerate(selections))
+    return sum(each.events for each in selections) / await timed(asyncio.gather(*consumers))
 
 
 async def _consume(store: LocalStore, selection: Selection, name: str) -> None:

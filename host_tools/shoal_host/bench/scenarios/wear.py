@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import os
 import selectors
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Any, Final
 
 import msgspec
 
+import shoal
+from shoal.config import Config
+from shoal.node.node import Dependencies, Node
+from shoal.observe.metrics import bytes_written
+from shoal.testing.clock import FakeClock
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.probe import Device
 from shoal_host.bench.harness.processes import JobFailed, call
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_most
+from shoal_host.bench.harness.rows import Row, compared
 from shoal_host.bench.harness.workload import fill, new_events, payload_json
-
-if TYPE_CHECKING:
-    from shoal.testing.clock import FakeClock
 
 _STREAMS: Final = 10
 
@@ -37,34 +40,36 @@ class Wear(msgspec.Struct, frozen=True):
 
 async def batches(bench: Bench) -> list[Row]:
     """Measure the bytes written per event with batch sizes 1 and 50."""
-    sizes = bench.sizes
-    return [
-        await _batch(bench, "wear-1", 1, sizes.wear_single, 6_000),
-        await _batch(bench, "wear-50", 50, sizes.wear_batched, 1_200),
-    ]
+    rows = []
+    for batch, events, limit in ((1, bench.sizes.wear_single, 6_000), (50, bench.sizes.wear_batched, 1_200)):
+        what = f"bytes to disk per 200-byte event, batch {batch}"
+        rows.append(
+            (await _row(bench, f"wear-{batch}", what, events, batch, append_counting, batch)).at_most(limit)
+        )
+    return rows
 
 
-async def _batch(bench: Bench, name: str, batch: int, events: int, limit: int) -> Row:
-    directory = bench.fresh("wear")
-    device = Device(directory)
-    with device.counting(bench.sizes.quiet_s) as counted:
-        found = await call(Wear, append_counting, str(directory / "data"), events, batch)
-    reference = await _sqlite_per_event(directory, events, batch)
-    bench.done_with(directory)
-    per_event = found.per_event
-    return Row(
-        name,
-        f"bytes to disk per 200-byte event, batch {batch}",
-        "bytes",
-        Spread.of([per_event]),
-        Ratio(per_event / reference, "SQLite alone (WAL, FULL, two unique indexes)", reference),
-        (at_most(f"{limit:,} bytes", per_event, limit),),
-        {
-            "events": events,
-            "written_per_payload_byte": found.written_bytes / found.event_bytes,
-            **counted.details(events),
-        },
-    )
+async def slowly(bench: Bench) -> list[Row]:
+    """Measure the bytes written at a low rate: one append and one read per second, spread over 10 streams."""
+    seconds = bench.sizes.slow_s
+    what = f"the same, 1 event and 1 poll a second for {seconds / 3600:g} h, 10 streams (fake clock)"
+    return [(await _row(bench, "wear-slow", what, seconds, 1, append_slowly)).at_most(6_500)]
+
+
+async def _row(
+    bench: Bench, name: str, what: str, events: int, batch: int, job: Callable[..., Any], *more: int
+) -> Row:
+    # Remove the directory after counting, because removing it writes to the device too.
+    with bench.scratch(name) as directory, Device(directory).counting(bench.sizes.quiet_s) as counted:
+        found = await call(Wear, job, str(directory), events, *more)
+    plain = await bench.run_job(int, sqlite_counting, events, batch)
+    if not plain:
+        raise JobFailed(
+            "the kernel counts no writes on this file system, as on tmpfs: pass a --data-dir on a disk"
+        )
+    details = {"written_per_payload_byte": found.written_bytes / found.event_bytes, **counted.details(events)}
+    against = "SQLite alone (WAL, FULL, two unique indexes)"
+    return compared(name, what, "bytes", [(found.per_event, plain / events)], against, **details)
 
 
 async def append_counting(data_dir: str, events: int, batch: int) -> Wear:
@@ -72,9 +77,6 @@ async def append_counting(data_dir: str, events: int, batch: int) -> Wear:
 
     Runs in a child process.
     """
-    from shoal.config import Config
-    from shoal.node.node import Node
-
     before = _written()
     async with await Node.open(Config(data_dir=Path(data_dir))) as node:
         await fill(node.store("main"), "stream", events, batch=batch)
@@ -84,21 +86,10 @@ async def append_counting(data_dir: str, events: int, batch: int) -> Wear:
 
 def _written() -> int:
     """Return the bytes that this process has written to disk, as in the metric `shoal_bytes_written_total`."""
-    from shoal.observe.metrics import bytes_written
-
     found = bytes_written()
     if found is None:
         raise RuntimeError("/proc/self/io cannot be read here, so bytes written are not known")
     return found
-
-
-async def _sqlite_per_event(directory: Path, events: int, batch: int) -> float:
-    written = await call(int, sqlite_counting, str(directory), events, batch)
-    if not written:
-        raise JobFailed(
-            "the kernel counts no writes on this file system, as on tmpfs: pass a --data-dir on a disk"
-        )
-    return written / events
 
 
 def sqlite_counting(directory: str, events: int, batch: int) -> int:
@@ -130,9 +121,6 @@ def sqlite_counting(directory: str, events: int, batch: int) -> int:
     return _written() - before
 
 
-# --- slowly, on a fake clock
-
-
 class FakeTimeLoop(asyncio.SelectorEventLoop):
     """An event loop whose timers follow a FakeClock, so that time passes only when the clock is advanced."""
 
@@ -145,34 +133,11 @@ class FakeTimeLoop(asyncio.SelectorEventLoop):
         return self._fake.monotonic_ms() / 1000
 
 
-async def slowly(bench: Bench) -> list[Row]:
-    """Measure the bytes written at a low rate: one append and one read per second, spread over 10 streams."""
-    directory, seconds = bench.fresh("slow"), bench.sizes.slow_s
-    device = Device(directory)
-    with device.counting(bench.sizes.quiet_s) as counted:
-        found = await call(Wear, append_slowly, str(directory / "data"), seconds)
-    reference = await _sqlite_per_event(directory, seconds, 1)
-    bench.done_with(directory)
-    return [
-        Row(
-            "wear-slow",
-            f"the same, 1 event and 1 poll a second for {seconds / 3600:g} h, 10 streams (fake clock)",
-            "bytes",
-            Spread.of([found.per_event]),
-            Ratio(found.per_event / reference, "SQLite alone, batch 1", reference),
-            (at_most("6,500 bytes", found.per_event, 6_500),),
-            {"written_per_payload_byte": found.written_bytes / found.event_bytes, **counted.details(seconds)},
-        )
-    ]
-
-
 def append_slowly(data_dir: str, seconds: int) -> Wear:
     """Run the real store on a fake clock that advances as soon as each second's work is done.
 
     Runs in a child process.
     """
-    from shoal.testing.clock import FakeClock
-
     clock = FakeClock()
     before = _written()
     with asyncio.Runner(loop_factory=lambda: FakeTimeLoop(clock)) as runner:
@@ -182,9 +147,6 @@ def append_slowly(data_dir: str, seconds: int) -> Wear:
 
 async def _append_slowly(data_dir: Path, seconds: int, clock: FakeClock) -> int:
     """Append and read one event per simulated second, and return the payload bytes read."""
-    import shoal
-    from shoal.node.node import Dependencies
-
     event_bytes = 0
     async with shoal.open(data_dir=data_dir, means=Dependencies(clock=clock)) as store:
         for second in range(seconds):

@@ -11,17 +11,13 @@ from typing import Any, Final
 import msgspec
 
 import shoal
+from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import Load, append_for
 from shoal_host.bench.harness.probe import Disk, mean_disk, probe_disk
 from shoal_host.bench.harness.processes import Loop, best_loop, run_on
-from shoal_host.bench.harness.rows import (
-    Row,
-    Spread,
-    at_most,
-    compared,
-    latency_details,
-)
+from shoal_host.bench.harness.rows import Row, Spread, at_most, compared, latency_details
 from shoal_host.bench.harness.workload import payload_json
 
 _COMMIT_ROWS: Final = 5_000
@@ -97,9 +93,6 @@ def raw_phase(directory: str, seconds: float) -> float:
     Building the rows is not timed, so the store cannot exceed this rate. WAL checkpoints are timed, as in the store.
     Runs in a child process.
     """
-    from shoal.storage.tables.database import open_connection
-    from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
-
     connection = open_connection(Path(directory) / "raw.db", cache_bytes=8 * 1024 * 1024)
     migrate(connection, STORE_MIGRATIONS, "raw.db")
     connection.execute("PRAGMA wal_autocheckpoint=1000")

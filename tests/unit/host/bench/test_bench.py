@@ -20,7 +20,7 @@ from shoal_host.bench.catalogue import SCENARIOS
 from shoal_host.bench.harness import load, probe, processes, workload
 from shoal_host.bench.harness.processes import JobFailed
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
-from shoal_host.bench.scenarios import reads, wear
+from shoal_host.bench.scenarios import wear
 
 MACHINE = {
     "cpu": "a cpu",
@@ -191,7 +191,7 @@ def test_slow_appends_count_every_event_and_its_bytes() -> None:
 
 
 def test_rare_events_are_spread_evenly() -> None:
-    rare = [at for at in range(60) if reads.is_rare(at, 12)]
+    rare = [at for at in range(60) if workload.mixed_type(at, 12) == workload.RARE_TYPE]
     assert rare == [11, 23, 35, 47, 59]
 
 
@@ -234,8 +234,9 @@ async def test_the_client_fails_on_any_status_but_201() -> None:
         await run_client([b"HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\n\r\n"])
 
 
-def test_every_scenario_is_listed() -> None:
-    listed = subprocess.run(
-        [sys.executable, "-m", "shoal_host.bench", "--list"], capture_output=True, text=True, check=True
-    ).stdout
+def test_every_scenario_is_listed_even_without_the_nats_client() -> None:
+    script = (
+        "import sys; sys.modules['nats'] = None; from shoal_host.bench.__main__ import main; main(['--list'])"
+    )
+    listed = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout
     assert all(name in listed for name in SCENARIOS)

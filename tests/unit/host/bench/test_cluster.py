@@ -193,7 +193,7 @@ def test_a_client_that_waits_is_not_hidden_by_the_others() -> None:
 
 def test_the_slowest_recovery_from_a_kill_has_a_target_too() -> None:
     assert verdicts(outages.killed_row([0.1, 0.2, 1.6], [])) == {
-        "median under 0.5 s": True,
+        "at most 0.5 s": True,
         "worst under 1.5 s": False,
     }
 

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import msgspec
 import pytest
 
-from shoal_host.bench.harness import sse_load
 from shoal_host.bench.harness.bench import QUICK, Bench, Large
 from shoal_host.bench.harness.rows import Row
 from shoal_host.bench.scenarios import acks, idle, push, subscriptions
@@ -80,7 +77,7 @@ async def test_idle_subscriptions(bench: Bench, tmp_path: Path) -> None:
 @pytest.mark.soak
 async def test_acks(bench: Bench, tmp_path: Path) -> None:
     rows = await acks.acks(bench)
-    check(rows, tmp_path, dict.fromkeys((name for name, _ in acks.MODES.values()), 0))
+    check(rows, tmp_path, dict.fromkeys((mode.name for mode in acks.MODES), 0))
     costs = {row.name: row.details["journal_bytes_per_ack"].median for row in rows}
     assert costs["subscription-acks"] > costs["subscription-acks-100"] > 0
     assert costs["subscription-acks"] > costs["subscription-acks-lazy"] > 0
@@ -106,67 +103,23 @@ def event(position: int) -> bytes:
     return b'id: %d\ndata: {"note":"a\\nid: 7"}\n\n' % position
 
 
-def chunk(*events: bytes) -> bytes:
-    block = b"".join(events)
-    return b"%x\r\n%b\r\n" % (len(block), block)
+async def count(stream: bytes, size: int, found: list[tuple[int, int]]) -> None:
+    async def pieces() -> AsyncIterator[bytes]:
+        for start in range(0, len(stream), size):
+            yield stream[start : start + size]
+
+    async for arrival in push.count_events(pieces()):
+        found.append(arrival)  # noqa: PERF401 - the iteration ends with an error
 
 
-HEAD = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
-STREAM = HEAD + chunk(event(1), event(2)) + chunk(b": still here\n\n") + chunk(event(30)) + chunk(event(31))
+@pytest.mark.parametrize("size", [1, 2, 7, 33, 1_000])
+async def test_the_reader_counts_whole_events_that_arrive_in_pieces(size: int) -> None:
+    found: list[tuple[int, int]] = []
+    with pytest.raises(ConnectionError):
+        await count(event(1) + event(2) + b": still here\n\n" + event(30) + event(31)[:-1], size, found)
+    assert (sum(events for events, _ in found), found[-1][1]) == (3, 30)
 
 
-@pytest.mark.parametrize("size", [1, 2, 7, 33, len(STREAM)])
-async def test_the_reader_takes_events_in_pieces(size: int) -> None:
-    reader = sse_load.Pushed()
-    for start in range(0, len(STREAM), size):
-        reader.data_received(STREAM[start : start + size])
-    assert (reader.events, reader.position) == (4, 31)
-    assert await reader.reached(4, 1)
-    assert not await reader.reached(5, 0.01)
-
-
-async def test_the_reader_counts_whole_events_only() -> None:
-    reader = sse_load.Pushed()
-    reader.data_received(HEAD + chunk(event(1), event(2))[:-8])
-    assert (reader.events, reader.position) == (1, 1)
-
-
-@asynccontextmanager
-async def responding(response: bytes) -> AsyncIterator[int]:
-    """Yield the port of a server that sends this response to every request of its one client."""
-    served = asyncio.Event()
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        while await reader.read(10_000):
-            writer.write(response)
-        writer.close()
-        await writer.wait_closed()
-        served.set()
-
-    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        yield server.sockets[0].getsockname()[1]
-        await served.wait()
-
-
-@pytest.mark.parametrize(
-    "response",
-    [
-        b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n",
-        HEAD + chunk(b'event: end\ndata: {"code":"x"}\n\n'),
-    ],
-)
-async def test_the_reader_fails_with_the_error_from_the_server(response: bytes) -> None:
-    async with responding(response) as port:
-        _, reader = await asyncio.get_running_loop().create_connection(sse_load.Pushed, "127.0.0.1", port)
-        reader.send(b"GET / HTTP/1.1\r\n\r\n")
-        with pytest.raises(RuntimeError, match=r"404|event: end"):
-            await reader.reached(1, 5)
-        reader.close()
-
-
-async def test_a_request_that_is_refused_ends_the_clients() -> None:
-    async with responding(b"HTTP/1.1 409 Conflict\r\nContent-Length: 2\r\n\r\n{}") as port:
-        wire = await sse_load.Wire.open(port)
-        with pytest.raises(RuntimeError, match="409"):
-            await wire.send(b"GET / HTTP/1.1\r\n\r\n")
-        await wire.close()
+async def test_the_reader_fails_with_the_error_from_the_server() -> None:
+    with pytest.raises(RuntimeError, match="event: end"):
+        await count(b'event: end\ndata: {"code":"x"}\n\n', 5, [])

@@ -9,10 +9,7 @@ from typing import Any, Final
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WRITERS, Load, load_details, run_load
 from shoal_host.bench.harness.processes import call
-from shoal_host.bench.harness.rows import (
-    Row,
-    compared,
-)
+from shoal_host.bench.harness.rows import Row, compared
 from shoal_host.bench.scenarios.cluster import etcd, nats, shoal_nodes
 from shoal_host.local.nats_servers import find_server
 
@@ -54,8 +51,7 @@ async def appends(bench: Bench) -> list[Row]:
             ("nats", find_server(), nats.servers),
         ):
             if binary is not None:
-                (directory / name).mkdir()
-                ports[name] = await stack.enter_async_context(start(directory / name))
+                ports[name] = await stack.enter_async_context(start(bench))
         await call(Load, run_load, ports["shoal"], WRITERS, seconds / 2, "warm")
         for phase in range(bench.sizes.phases):
             for name, (servers, job, connections) in _LOADS.items():

@@ -9,21 +9,18 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from shoal.errors import ShoalError
 from shoal.testing.faulty_files import DiskFaults
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import JobFailed
-from shoal_host.bench.harness.rows import Row, Spread, at_most
+from shoal_host.bench.harness.rows import Row, at_most, measured
 from shoal_host.bench.scenarios.cluster import shoal_nodes
-from shoal_host.bench.scenarios.cluster.outage_clients import clients
+from shoal_host.bench.scenarios.cluster.outage_clients import AckLog, clients
+from shoal_host.lab.cluster import LabCluster
+from shoal_host.lab.network import Proxies
 
-if TYPE_CHECKING:
-    from shoal_host.lab.cluster import LabCluster
-
-CLIENTS: Final = 6
 _SYNC_DELAY_MS: Final = 30
 _STALL_MS: Final = 3_000
 _HANG_MS: Final = 10_000
@@ -33,35 +30,25 @@ _PAUSE_S: Final = 2.0
 
 async def slow(bench: Bench) -> list[Row]:
     """Add 30 ms to each sync, and stall a follower's disk for 3 s every minute. The target is zero elections."""
-    directory, seconds = bench.fresh("slow"), bench.sizes.slow_disk_s
-    async with _lab(directory) as lab:
-        urls = [node.url for node in lab.nodes]
-        async with clients(urls, CLIENTS, "slow") as watched:
-            for node in lab.nodes:
-                await node.set_disk_faults(DiskFaults(sync_delay_ms=_SYNC_DELAY_MS))
-            await asyncio.sleep(_PAUSE_S)
-            leader, term = await _leader(lab), await lab.term()
-            began = time.monotonic()
-            stalls = await _stall_periodically(lab, (leader + 1) % len(lab.nodes), seconds)
-            ended = time.monotonic()
-            elections = await lab.term() - term
-            acknowledged = watched.acknowledged(began, ended)
-            longest = watched.longest_outage(began, ended)
-    bench.done_with(directory)
-    return [slow_row(elections, ended - began, stalls, acknowledged, longest)]
+    async with _lab(bench) as (lab, watched):
+        for node in lab.nodes:
+            await node.set_disk_faults(DiskFaults(sync_delay_ms=_SYNC_DELAY_MS))
+        await asyncio.sleep(_PAUSE_S)
+        leader, term = await _leader(lab), await lab.term()
+        began = time.monotonic()
+        stalls = await _stall_periodically(lab, (leader + 1) % len(lab.nodes), bench.sizes.slow_disk_s)
+        ended = time.monotonic()
+        elections = await lab.term() - term
+    acknowledged, longest_s = watched.acknowledged(began, ended), watched.longest_outage(began, ended)
+    return [slow_row(elections, ended - began, stalls, acknowledged, longest_s)]
 
 
 def slow_row(elections: int, seconds: float, stalls: int, acknowledged: int, longest_s: float) -> Row:
     """Build the result row. Every new term counts as an election, even if no leader was elected in it."""
-    found = Spread.of([elections])
-    return Row(
-        "cluster-slow-disk",
-        f"{_SYNC_DELAY_MS} ms more per sync, {stalls} stalls of {_STALL_MS / 1000:g} s on a follower, {seconds:.0f} s",
-        "elections",
-        found,
-        targets=(at_most("no election", elections, 0),),
-        details={"rate": acknowledged / seconds, "stalls": stalls, "longest_outage_s": longest_s},
-    )
+    what = f"{_SYNC_DELAY_MS} ms more per sync, {stalls} stalls of {_STALL_MS / 1000:g} s on a follower"
+    what += f", {seconds:.0f} s"
+    details = {"rate": acknowledged / seconds, "stalls": stalls, "longest_outage_s": longest_s}
+    return measured("cluster-slow-disk", what, "elections", [elections], **details).at_most(0)
 
 
 async def _stall_periodically(lab: LabCluster, follower: int, seconds: float) -> int:
@@ -79,46 +66,36 @@ async def _stall_periodically(lab: LabCluster, follower: int, seconds: float) ->
 
 async def hung(bench: Bench) -> list[Row]:
     """Measure the outage when one sync of the leader takes 10 s."""
-    directory = bench.fresh("hung")
     outages: list[float] = []
-    async with _lab(directory) as lab:
-        urls = [node.url for node in lab.nodes]
-        async with clients(urls, CLIENTS, "hung") as watched:
-            for _ in range(bench.sizes.pauses):
-                await asyncio.sleep(_PAUSE_S)
-                leader = await _leader(lab)
-                await lab.nodes[leader].set_disk_faults(DiskFaults(stall=len(outages) + 1, stall_ms=_HANG_MS))
-                began = time.monotonic()
-                await asyncio.sleep(_HANG_MS / 1000)
-                outages.append(watched.longest_outage(began, time.monotonic()))
-    bench.done_with(directory)
+    async with _lab(bench) as (lab, watched):
+        for _ in range(bench.sizes.pauses):
+            await asyncio.sleep(_PAUSE_S)
+            leader = await _leader(lab)
+            await lab.nodes[leader].set_disk_faults(DiskFaults(stall=len(outages) + 1, stall_ms=_HANG_MS))
+            began = time.monotonic()
+            await asyncio.sleep(_HANG_MS / 1000)
+            outages.append(watched.longest_outage(began, time.monotonic()))
     return [hung_row(outages, watched.errors)]
 
 
 def hung_row(outages: list[float], errors: list[str]) -> Row:
     """Build the result row. The worst trial must meet the target."""
-    found = Spread.of(outages)
-    return Row(
-        "cluster-hung-disk",
-        f"a sync of the leader hangs for {_HANG_MS / 1000:g} s: longest time without a response, {len(outages)} trials",
-        "s",
-        found,
-        targets=(at_most("writes resume within 3 s", found.high, 3),),
-        details={"trials_s": outages, "errors": errors},
-    )
+    what = f"a sync of the leader hangs for {_HANG_MS / 1000:g} s: longest time without a response"
+    row = measured("cluster-hung-disk", f"{what}, {len(outages)} trials", "s", outages, errors=errors)
+    return row.must(at_most("writes resume within 3 s", max(outages), 3))
 
 
 @asynccontextmanager
-async def _lab(directory: Path) -> AsyncIterator[LabCluster]:
-    """Run three nodes whose disk faults can be injected, without network proxies. Raises JobFailed."""
-    from shoal_host.lab.cluster import LabCluster
-    from shoal_host.lab.network import Proxies
-
+async def _lab(bench: Bench) -> AsyncIterator[tuple[LabCluster, AckLog]]:
+    """Run three nodes whose disk faults can be injected, and clients that append to them. Raises JobFailed."""
     died: list[str] = []
-    places = await shoal_nodes.places(directory)
     try:
-        async with LabCluster(places, Proxies(()), died.append) as lab:
-            yield lab
+        with bench.scratch("disks") as directory:
+            async with (
+                LabCluster(await shoal_nodes.places(directory), Proxies(()), died.append) as lab,
+                clients([node.url for node in lab.nodes]) as watched,
+            ):
+                yield lab, watched
     except ShoalError as error:
         raise JobFailed("; ".join([*died, " ".join(str(error).split())])) from error
     if died:

@@ -5,34 +5,31 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import count
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import Final, Literal, NamedTuple
 
+import aiohttp
 import msgspec
 
+from shoal.cluster.cluster_node import ClusterNode
+from shoal.config import load
+from shoal.errors import ShoalError
+from shoal.peers.link import Link
+from shoal.store.local import LocalStore
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import append_for
 from shoal_host.bench.harness.probe import mean_disk, probe_disk
 from shoal_host.bench.harness.processes import on_best_loop
-from shoal_host.bench.harness.rows import (
-    Row,
-    Spread,
-    compared,
-    latency_details,
-    percentile,
-)
+from shoal_host.bench.harness.rows import Row, Spread, compared, latency_details, percentile, timed
 from shoal_host.bench.harness.workload import shape_label
 from shoal_host.bench.scenarios.cluster import shoal_nodes
 from shoal_host.bench.scenarios.writes import Phase, rate_row
 from shoal_host.local.children import discard
-
-if TYPE_CHECKING:
-    from shoal.cluster.cluster_node import ClusterNode
-    from shoal.peers.link import Link
-    from shoal.store.local import LocalStore
-    from shoal_host.local.cluster_layout import Place
+from shoal_host.local.cluster import LocalCluster
+from shoal_host.local.cluster_layout import Place, cluster_options
 
 Side = Literal["leader", "follower"]
 _STORE: Final = "main"
@@ -73,7 +70,7 @@ class Reads(msgspec.Struct, frozen=True):
     """The median latency of a read with `consistency="leader"`, which does not contact a quorum."""
 
 
-class Found(msgspec.Struct, frozen=True):
+class Found(NamedTuple):
     """The results of one repetition. `appends` is keyed by workload name, and `reads` by the member's role."""
 
     appends: dict[str, Phase]
@@ -113,8 +110,8 @@ class Peer:
 async def rows(bench: Bench) -> list[Row]:
     """Measure embedded appends and linearizable reads in a three-node cluster."""
     found = await bench.run_phases(Found, phase, bench.sizes.phase_s, bench.sizes.probe_s)
-    made = [appends_row(shape, [one.appends[shape.name] for one in found]) for shape in SHAPES]
-    return made + [reads_row(side, [one.reads[side] for one in found]) for side in SIDES]
+    made = [appends_row(shape, [appends[shape.name] for appends, _ in found]) for shape in SHAPES]
+    return made + [reads_row(side, [reads[side] for _, reads in found]) for side in SIDES]
 
 
 def appends_row(shape: Shape, found: list[Phase]) -> Row:
@@ -160,17 +157,16 @@ async def phase(directory: str, seconds: float, probe_s: float) -> Found:
 
 async def measure_reads(store: LocalStore, peer: Peer) -> Reads:
     """Alternate single reads and round trips, so that both run under the same conditions."""
-    took: list[float] = []
-    trips: list[float] = []
-    unconfirmed: list[float] = []
-    for _ in range(_READS):
-        trips.append(await peer.round_trip())
-        began = time.perf_counter()
-        await store.streams.get_version("nobody", consistency="linearizable")
-        took.append(time.perf_counter() - began)
-        began = time.perf_counter()
-        await store.streams.get_version("nobody", consistency="leader")
-        unconfirmed.append(time.perf_counter() - began)
+    read = partial(store.streams.get_version, "nobody")
+    turns = [
+        (
+            await peer.round_trip(),
+            await timed(read(consistency="linearizable")),
+            await timed(read(consistency="leader")),
+        )
+        for _ in range(_READS)
+    ]
+    trips, took, unconfirmed = map(list, zip(*turns, strict=True))
     return Reads(
         percentile(took, 50), percentile(took, 99), percentile(trips, 50), percentile(unconfirmed, 50)
     )
@@ -179,11 +175,6 @@ async def measure_reads(store: LocalStore, peer: Peer) -> Reads:
 @asynccontextmanager
 async def embedded_member(places: list[Place]) -> AsyncIterator[tuple[ClusterNode, LocalStore]]:
     """Run the first member in this process and the others as `shoald`."""
-    from shoal.cluster.cluster_node import ClusterNode
-    from shoal.config import load
-    from shoal_host.local.cluster import LocalCluster
-    from shoal_host.local.cluster_layout import cluster_options
-
     own, others = places[0], places[1:]
     values = {
         "data_dir": str(own.data_dir),
@@ -213,34 +204,16 @@ async def embedded_member(places: list[Place]) -> AsyncIterator[tuple[ClusterNod
 
 async def take_role(member: ClusterNode, places: list[Place], side: Side) -> None:
     """Transfer the leadership until the embedded member has the role `side`. Raises TimeoutError."""
-    wanted = places[0] if side == "leader" else places[1]
+    own, urls = places[0].node_id, {place.node_id: place.url for place in places}
+    wanted = own if side == "leader" else places[1].node_id
     async with asyncio.timeout(_TIMEOUT_S):
-        while (leader := _leader(member)) is None or (leader == places[0].node_id) != (side == "leader"):
-            if leader is not None:
-                await _transfer(member, places, leader, wanted.node_id)
+        while (leader := member.node.driver.core.leader) is None or (leader == own) != (side == "leader"):
+            # A transfer may be refused because the leader has changed. The next turn tries again.
+            if leader == own:
+                with suppress(ShoalError):
+                    await member.members.transfer(wanted)
+            elif leader is not None:
+                url = f"{urls[leader]}/v1/cluster/transfer-leader"
+                async with aiohttp.request("POST", url, json={"node_id": wanted}) as response:
+                    await response.read()
             await asyncio.sleep(_PAUSE_S)
-
-
-def _leader(member: ClusterNode) -> str | None:
-    return member.node.driver.core.leader
-
-
-async def _transfer(member: ClusterNode, places: list[Place], leader: str, wanted: str) -> None:
-    """Try once to transfer the leadership to `wanted`. Failure is ignored, because the leader may have changed."""
-    import aiohttp
-
-    from shoal.errors import ShoalError
-
-    if leader == places[0].node_id:
-        try:
-            await member.members.transfer(wanted)
-        except ShoalError:
-            return
-    url = next((place.url for place in places[1:] if place.node_id == leader), None)
-    if url is not None:
-        body: dict[str, Any] = {"node_id": wanted}
-        async with (
-            aiohttp.ClientSession() as session,
-            session.post(f"{url}/v1/cluster/transfer-leader", json=body),
-        ):
-            return

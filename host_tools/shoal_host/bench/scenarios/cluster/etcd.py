@@ -10,9 +10,9 @@ import shutil
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
-from pathlib import Path
 from typing import Any, Final
 
+from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import Load, drive
 from shoal_host.bench.harness.processes import on_best_loop, program
 from shoal_host.bench.harness.workload import Append, payload_json
@@ -30,20 +30,15 @@ def binary() -> str | None:
 
 
 @asynccontextmanager
-async def servers(directory: Path) -> AsyncIterator[list[int]]:
+async def servers(bench: Bench) -> AsyncIterator[list[int]]:
     """Run three members, and yield their client ports. Raises JobFailed."""
     ports = free_ports(2 * NODES)
     clients, peers = ports[:NODES], ports[NODES:]
     everyone = ",".join(f"e{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
     async with AsyncExitStack() as stack:
+        directory = stack.enter_context(bench.scratch("etcd"))
         for number, (client, peer) in enumerate(zip(clients, peers, strict=True)):
-            command = [
-                binary() or "etcd",
-                "--name",
-                f"e{number}",
-                "--data-dir",
-                str(directory / f"e{number}"),
-            ]
+            command = [binary() or "etcd", "--name", f"e{number}", "--data-dir", f"{directory}/e{number}"]
             for option in ("--listen-client-urls", "--advertise-client-urls"):
                 command += [option, f"http://127.0.0.1:{client}"]
             for option in ("--listen-peer-urls", "--initial-advertise-peer-urls"):

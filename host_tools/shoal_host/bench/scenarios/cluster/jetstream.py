@@ -5,48 +5,41 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import psutil
 
+from shoal import config
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER
+from shoal.store.local import LocalStore
 from shoal_host.bench.harness import load
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.load import WRITERS, Load, append_for
 from shoal_host.bench.harness.processes import call, first_line_after_s, on_best_loop, shoald
-from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most
+from shoal_host.bench.harness.rows import Pairs, Row, at_most, compared, measured, timed
 from shoal_host.bench.scenarios import backup
 from shoal_host.bench.scenarios.cluster import embedded, nats, outages, shoal_nodes
 from shoal_host.local.children import discard, poll
 from shoal_host.local.cluster import LocalCluster
-from shoal_host.local.cluster_layout import Place, free_port, jetstream_options
+from shoal_host.local.cluster_layout import Place, jetstream_options
 from shoal_host.local.nats_servers import NatsServers
-
-if TYPE_CHECKING:
-    from shoal.store.local import LocalStore
 
 _BATCH: Final = 100
 _MOST_KILLS: Final = 5
 _READY_S: Final = 30
 _RAFT: Final = "shoal's own cluster of three"
 
-Pairs = Sequence[Sequence[float]]
-"""For each phase, the figure on JetStream and the figure of its baseline."""
-
 
 async def appends(bench: Bench) -> list[Row]:
     """Measure appends inside the leader's process."""
-    directory = bench.fresh("jetstream")
-    async with nats.running(directory) as servers:
-        ports = [server.port for server in servers.servers]
-        arguments = (servers.urls, ports[0], bench.sizes.phase_s)
+    async with nats.running(bench) as servers:
+        arguments = (servers.urls, servers.servers[0].port, bench.sizes.phase_s)
         single, batches = await bench.run_job(list[list[list[float]]], embedded_rates, *arguments)
         plain = f"nats-py with 64 tasks, on NATS {servers.servers[0].monitor('/varz').get('version')}"
-    bench.done_with(directory)
     return [
         rate_row("jetstream-64", "one node: 64 writers in its process", single, plain, 2),
         rate_row("jetstream-batch-100", "three nodes: 1 writer, 100 events per append", batches, _RAFT, 0.7),
@@ -55,15 +48,7 @@ async def appends(bench: Bench) -> list[Row]:
 
 def rate_row(name: str, what: str, pairs: Pairs, against: str, share: float) -> Row:
     """Build a row whose target is `share` of the baseline. Each phase is compared with its own baseline."""
-    rate, ratio = _compare(pairs, against)
-    target = at_least(f"{share:g}x that rate", ratio.value, share)
-    return Row(name, f"JetStream, {what}", "events/s", rate, ratio, (target,))
-
-
-def _compare(pairs: Pairs, against: str) -> tuple[Spread, Ratio]:
-    ratio = Spread.of(ours / theirs for ours, theirs in pairs).median
-    baseline = Spread.of(theirs for _, theirs in pairs).median
-    return Spread.of(ours for ours, _ in pairs), Ratio(ratio, against, baseline)
+    return compared(name, f"JetStream, {what}", "events/s", pairs, against).ratio_at_least(share)
 
 
 @on_best_loop
@@ -79,10 +64,7 @@ async def embedded_rates(directory: str, urls: list[str], port: int, seconds: fl
     async with _embedded_leader(own, urls) as store, AsyncExitStack() as stack:
         async with nats.publisher(port) as publish:
             single = [
-                (
-                    await rate(store, WRITERS, 1, n),
-                    (await load.drive([publish] * WRITERS, seconds)).rate,
-                )
+                (await rate(store, WRITERS, 1, n), (await load.drive([publish] * WRITERS, seconds)).rate)
                 for n in range(PHASES)
             ]
         stack.push_async_callback(followers.stop)
@@ -100,8 +82,7 @@ async def _append_rate(seconds: float, store: LocalStore, writers: int, batch: i
 @asynccontextmanager
 async def _embedded_leader(place: Place, urls: list[str]) -> AsyncIterator[LocalStore]:
     """Run the first node of a new log in this process, and yield its store."""
-    from shoal import config
-    from shoal.jetstream.service import JetStreamNode
+    from shoal.jetstream.service import JetStreamNode  # needs the optional NATS client
 
     values = {"data_dir": str(place.data_dir), "mode": "jetstream", "nats.servers": urls}
     async with await JetStreamNode.open(config.load(values, {}, None)) as member:
@@ -113,23 +94,21 @@ async def _embedded_leader(place: Place, urls: list[str]) -> AsyncIterator[Local
 
 async def http(bench: Bench) -> list[Row]:
     """Compare appends over HTTP with a Raft cluster. Then measure the CPU time for events that outputs send."""
-    directory, seconds = bench.fresh("jetstream-http"), bench.sizes.phase_s
-    ours, lan = [await shoal_nodes.places(directory / name) for name in ("jetstream", "raft")]
+    seconds = bench.sizes.phase_s
 
     async def rate(places: list[Place], prefix: str) -> float:
-        ports = shoal_nodes.ports_of(places)
-        return (await call(Load, load.run_load, ports, WRITERS, seconds, prefix)).rate
+        return (await call(Load, load.run_load, shoal_nodes.ports_of(places), WRITERS, seconds, prefix)).rate
 
-    async with (
-        nats.running(directory) as servers,
-        shoal_nodes.running_cluster(ours, partial(jetstream_options, servers.urls)) as cluster,
-    ):
-        async with shoal_nodes.running_cluster(lan):
-            _warm_up, *pairs = [
-                (await rate(ours, f"p{n}"), await rate(lan, f"p{n}")) for n in range(PHASES + 1)
-            ]
-        costs = [await _cpu_row(cluster, servers, seconds * 2, batch) for batch in (1, _BATCH)]
-    bench.done_with(directory)
+    with bench.scratch("jetstream-http") as directory:
+        ours, lan = [await shoal_nodes.places(directory / name) for name in ("jetstream", "raft")]
+        async with (
+            nats.running(bench) as servers,
+            shoal_nodes.running_cluster(ours, partial(jetstream_options, servers.urls)) as cluster,
+        ):
+            async with shoal_nodes.running_cluster(lan):
+                phases = range(bench.sizes.phases + 1)
+                _warm_up, *pairs = [(await rate(ours, f"p{n}"), await rate(lan, f"p{n}")) for n in phases]
+            costs = [await _cpu_row(cluster, servers, seconds * 2, batch) for batch in (1, _BATCH)]
     return [rate_row("jetstream-http", "HTTP to three nodes, 64 connections", pairs, _RAFT, 0.8), *costs]
 
 
@@ -145,48 +124,41 @@ async def _cpu_row(cluster: LocalCluster, servers: NatsServers, seconds: float, 
         for process, earlier in zip(nodes + brokers, before, strict=True)
     ]
     nodes_us, servers_us = used_us[: len(nodes)], used_us[len(nodes) :]
-    return Row(
-        f"jetstream-cpu-{batch}",
-        f"JetStream, 64 outputs feed three nodes, {batch} per request: CPU time of the busiest node",
-        "µs/event",
-        Spread.of([max(nodes_us)]),
-        Ratio(max(nodes_us) / max(sum(servers_us), 1e-3), "all NATS servers, µs/event", sum(servers_us)),
-        details={"nodes_us": nodes_us, "servers_us": servers_us, "events_per_s": sent.rate * batch},
+    what = f"JetStream, 64 outputs feed three nodes, {batch} per request: CPU time of the busiest node"
+    pairs = [(max(nodes_us), max(sum(servers_us), 1e-3))]
+    details = {"nodes_us": nodes_us, "servers_us": servers_us, "events_per_s": sent.rate * batch}
+    return compared(
+        f"jetstream-cpu-{batch}", what, "µs/event", pairs, "all NATS servers, µs/event", **details
     )
 
 
 async def killed(bench: Bench) -> list[Row]:
     """Measure the outage after the leader is killed. The NATS servers keep running."""
-    directory, trials = bench.fresh("jetstream-killed"), min(bench.sizes.kills, _MOST_KILLS)
-    async with nats.running(directory) as servers:
+    trials = min(bench.sizes.kills, _MOST_KILLS)
+    async with nats.running(bench) as servers:
         took, errors = await outages.kill_leaders(bench, trials, partial(jetstream_options, servers.urls))
-    bench.done_with(directory)
     what = f"JetStream, leader killed: next acknowledged append, {trials} trials"
-    targets, details = (at_most("worst under 2 s", max(took), 2),), {"trials_s": took, "errors": errors}
-    return [Row("jetstream-killed", what, "s", Spread.of(took), targets=targets, details=details)]
+    row = measured("jetstream-killed", what, "s", took, trials_s=took, errors=errors)
+    return [row.must(at_most("worst under 2 s", max(took), 2))]
 
 
 async def new_node(bench: Bench) -> list[Row]:
     """Restore the large store into a new log, and start three nodes on it, one after the other."""
-    large, directory, port = await bench.large(), bench.fresh("jetstream-new-node"), free_port()
-    file = str(directory / "backup")
-    async with shoald(large.data_dir, port):
-        await call(backup.Saved, backup.save, port, file)
-    pairs = []
-    async with nats.running(directory) as servers, AsyncExitStack() as stack:
+    large, pairs = await bench.large(), []
+    async with AsyncExitStack() as stack:
+        directory = stack.enter_context(bench.scratch("jetstream-new-node"))
+        async with shoald(large.data_dir) as source:
+            await call(backup.Saved, backup.save, str(directory), source.port)
+        servers, file = await stack.enter_async_context(nats.running(bench)), str(directory / "backup")
         await first_line_after_s("-m", "shoal_host.cli", "restore", file, "--nats", ",".join(servers.urls))
         for place in await shoal_nodes.places(directory):
             copy = await bench.run_job(backup.Saved, download, servers.urls[0])
             node = LocalCluster([place], discard, partial(jetstream_options, servers.urls))
             stack.push_async_callback(node.stop)
-            began = time.perf_counter()
-            await node.start()
-            pairs.append((time.perf_counter() - began, copy.seconds))
-    bench.done_with(directory)
-    took, ratio = _compare(pairs, "downloading the copy with nats-py, s")
+            pairs.append((await timed(node.start()), copy.seconds))
     what = f"JetStream, a new node on a store of {large.events:,} events is ready"
-    target, details = at_most("3x the download", ratio.value, 3), {"copy_bytes": copy.size}
-    return [Row("jetstream-new-node", what, "s", took, ratio, (target,), details)]
+    against = "downloading the copy with nats-py, s"
+    return [compared("jetstream-new-node", what, "s", pairs, against, copy_bytes=copy.size).ratio_at_most(3)]
 
 
 @on_best_loop

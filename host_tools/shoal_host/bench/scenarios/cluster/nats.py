@@ -11,10 +11,10 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
-from pathlib import Path
 from typing import Any, Final
 
 from shoal.errors import ShoalError
+from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WRITERS, Load, drive
 from shoal_host.bench.harness.processes import JobFailed, on_best_loop
 from shoal_host.bench.harness.workload import Append, payload_json
@@ -33,23 +33,24 @@ _EXPECTED: Final = "Nats-Expected-Last-Subject-Sequence"
 
 
 @asynccontextmanager
-async def running(directory: Path) -> AsyncIterator[NatsServers]:
+async def running(bench: Bench) -> AsyncIterator[NatsServers]:
     """Run three servers. Raises JobFailed."""
-    cluster = NatsServers(directory, NODES)
-    try:
-        cluster.start()
-        await asyncio.to_thread(cluster.wait_ready)
-        yield cluster
-    except ShoalError as error:
-        raise JobFailed(" ".join(str(error).split())) from error
-    finally:
-        await asyncio.to_thread(cluster.kill)
+    with bench.scratch("nats") as directory:
+        cluster = NatsServers(directory, NODES)
+        try:
+            cluster.start()
+            await asyncio.to_thread(cluster.wait_ready)
+            yield cluster
+        except ShoalError as error:
+            raise JobFailed(" ".join(str(error).split())) from error
+        finally:
+            await asyncio.to_thread(cluster.kill)
 
 
 @asynccontextmanager
-async def servers(directory: Path) -> AsyncIterator[list[int]]:
+async def servers(bench: Bench) -> AsyncIterator[list[int]]:
     """Run three servers, create the stream, and yield their client ports. Raises JobFailed."""
-    async with running(directory) as cluster:
+    async with running(bench) as cluster:
         await _make_stream(cluster.servers[0].port)
         yield [server.port for server in cluster.servers]
 

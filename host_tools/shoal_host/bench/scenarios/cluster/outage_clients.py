@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import pairwise
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
+import shoal
+from shoal.client import RemoteStore
 from shoal.errors import ShoalError
 from shoal_host.bench.harness.workload import writer
 
-if TYPE_CHECKING:
-    from shoal.client import RemoteStore
-
+CLIENTS: Final = 6
 _BETWEEN_S: Final = 0.005
 """The pause between appends, so that clients on the same machine leave CPU time for the nodes."""
 
@@ -60,18 +60,16 @@ def silence(timestamps: Sequence[float], start: float, end: float) -> float:
 
 
 @asynccontextmanager
-async def clients(urls: Sequence[str], count: int, prefix: str) -> AsyncIterator[AckLog]:
-    """Run `count` appending clients during the `with` block. The clients start out spread evenly over `urls`."""
-    import shoal
-
-    ack_log = AckLog(count)
+async def clients(urls: Sequence[str]) -> AsyncIterator[AckLog]:
+    """Run appending clients during the `with` block. The clients start out spread evenly over `urls`."""
+    ack_log = AckLog(CLIENTS)
     stop = asyncio.Event()
     async with AsyncExitStack() as stack:
         tasks = []
-        for number in range(count):
+        for number in range(CLIENTS):
             turned = [*urls[number % len(urls) :], *urls[: number % len(urls)]]
             store = await stack.enter_async_context(shoal.connect(*turned))
-            tasks.append(asyncio.create_task(_append(store, f"{prefix}-{number}", ack_log, number, stop)))
+            tasks.append(asyncio.create_task(_append(store, f"client-{number}", ack_log, number, stop)))
         try:
             yield ack_log
             stop.set()
@@ -98,13 +96,3 @@ async def _append(
         else:
             ack_log.acks[number].append(Ack(began, time.monotonic()))
         await asyncio.sleep(_BETWEEN_S)
-
-
-async def until(holds: Callable[[], bool], within_s: float) -> bool:
-    """Poll until `holds()` is true. Return False if it is still false after `within_s`."""
-    end = time.monotonic() + within_s
-    while not holds():
-        if time.monotonic() > end:
-            return False
-        await asyncio.sleep(_BETWEEN_S)
-    return True

@@ -5,18 +5,17 @@ from __future__ import annotations
 import asyncio
 import signal
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Final
 
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.rows import Row, Spread, at_most
+from shoal_host.bench.harness.rows import Row, at_most, measured
 from shoal_host.bench.scenarios.cluster import shoal_nodes
-from shoal_host.bench.scenarios.cluster.outage_clients import AckLog, clients, until
+from shoal_host.bench.scenarios.cluster.outage_clients import CLIENTS, AckLog, clients
+from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import Options, cluster_options
 
-if TYPE_CHECKING:
-    from shoal_host.local.cluster import LocalCluster
-
-CLIENTS: Final = 6
 _PAUSE_S: Final = 1.5
 """The pause between trials, which lets the restarted or resumed node catch up."""
 _LIMIT_S: Final = 30.0
@@ -28,16 +27,20 @@ async def killed(bench: Bench) -> list[Row]:
     return [killed_row(*await kill_leaders(bench, bench.sizes.kills, cluster_options))]
 
 
+@asynccontextmanager
+async def _loaded(bench: Bench, options: Options) -> AsyncIterator[tuple[LocalCluster, AckLog]]:
+    """Run a cluster and clients that append to it."""
+    with bench.scratch("outages") as directory:
+        places = await shoal_nodes.places(directory)
+        urls = [place.url for place in places]
+        async with shoal_nodes.running_cluster(places, options) as cluster, clients(urls) as ack_log:
+            yield cluster, ack_log
+
+
 async def kill_leaders(bench: Bench, trials: int, options: Options) -> tuple[list[float], list[str]]:
     """Repeatedly kill the leader. Return the seconds from each kill to the ack of a later append, and all errors."""
     took: list[float] = []
-    directory = bench.fresh("killed")
-    places = await shoal_nodes.places(directory)
-    urls = [place.url for place in places]
-    async with (
-        shoal_nodes.running_cluster(places, options) as cluster,
-        clients(urls, CLIENTS, "killed") as ack_log,
-    ):
+    async with _loaded(bench, options) as (cluster, ack_log):
         for trial in range(trials):
             await asyncio.sleep(_PAUSE_S)
             leader = await _leader(cluster)
@@ -47,34 +50,21 @@ async def kill_leaders(bench: Bench, trials: int, options: Options) -> tuple[lis
             bench.log(f"    trial {trial + 1}: {took[-1]:.3f} s")
             await cluster.restart(leader)
             await cluster.until_led()
-    bench.done_with(directory)
     return took, ack_log.errors
 
 
 def killed_row(took: list[float], errors: list[str]) -> Row:
     """Build the result row, with targets for the median and the worst trial."""
-    found = Spread.of(took)
-    return Row(
-        "cluster-killed",
-        f"leader killed: next acknowledged append, {len(took)} trials",
-        "s",
-        found,
-        targets=(
-            at_most("median under 0.5 s", found.median, 0.5),
-            at_most("worst under 1.5 s", found.high, 1.5),
-        ),
-        details={"trials_s": took, "errors": errors},
-    )
+    what = f"leader killed: next acknowledged append, {len(took)} trials"
+    row = measured("cluster-killed", what, "s", took, trials_s=took, errors=errors)
+    return row.at_most(0.5).must(at_most("worst under 1.5 s", max(took), 1.5))
 
 
 async def paused(bench: Bench) -> list[Row]:
     """Pause the leader, and measure the longest time that any client waits for a response."""
     gaps: list[float] = []
     hung = 0
-    directory = bench.fresh("paused")
-    places = await shoal_nodes.places(directory)
-    urls = [place.url for place in places]
-    async with shoal_nodes.running_cluster(places) as cluster, clients(urls, CLIENTS, "paused") as ack_log:
+    async with _loaded(bench, cluster_options) as (cluster, ack_log):
         for _ in range(bench.sizes.pauses):
             await asyncio.sleep(_PAUSE_S)
             leader = await _leader(cluster)
@@ -86,21 +76,14 @@ async def paused(bench: Bench) -> list[Row]:
             hung += sum(not any(a.began > fault_at for a in acks) for acks in ack_log.acks)
             cluster.nodes[leader].child.send_signal(signal.SIGCONT)
             await cluster.until_led()
-    bench.done_with(directory)
     return [paused_row(gaps, hung, ack_log.errors)]
 
 
 def paused_row(gaps: list[float], hung: int, errors: list[str]) -> Row:
     """Build the result row. Each of `gaps` is the longest time that any client waited for a response in one trial."""
-    found = Spread.of(gaps)
-    return Row(
-        "cluster-paused",
-        f"leader paused for {_PAUSED_S:g} s: longest wait of {CLIENTS} clients, {len(gaps)} trials",
-        "s",
-        found,
-        targets=(at_most("all continue within 2 s", found.high, 2), at_most("none hangs", hung, 0)),
-        details={"trials_s": gaps, "errors": errors},
-    )
+    what = f"leader paused for {_PAUSED_S:g} s: longest wait of {CLIENTS} clients, {len(gaps)} trials"
+    row = measured("cluster-paused", what, "s", gaps, trials_s=gaps, errors=errors)
+    return row.must(at_most("all continue within 2 s", max(gaps), 2), at_most("none hangs", hung, 0))
 
 
 async def _leader(cluster: LocalCluster) -> int:
@@ -111,6 +94,6 @@ async def _leader(cluster: LocalCluster) -> int:
 
 async def _first_after(ack_log: AckLog, fault_at: float) -> float:
     """Return the seconds from `fault_at` to the first ack of a later append, or `_LIMIT_S` on a timeout."""
-    await until(lambda: ack_log.first_after(fault_at) is not None, _LIMIT_S)
-    first = ack_log.first_after(fault_at)
+    while (first := ack_log.first_after(fault_at)) is None and time.monotonic() < fault_at + _LIMIT_S:  # noqa: ASYNC110 - polls a list
+        await asyncio.sleep(0.02)
     return _LIMIT_S if first is None else first

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import shoal
 from shoal.errors import ShoalError
@@ -14,10 +13,8 @@ from shoal_host.bench.harness.load import WRITERS, Load, drive
 from shoal_host.bench.harness.processes import JobFailed, on_best_loop
 from shoal_host.bench.harness.workload import writer
 from shoal_host.local.children import discard
+from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import Options, Place, cluster_options, places_on_free_ports
-
-if TYPE_CHECKING:
-    from shoal_host.local.cluster import LocalCluster
 
 
 async def places(directory: Path) -> list[Place]:
@@ -30,8 +27,6 @@ async def running_cluster(
     layout: list[Place], options: Options = cluster_options
 ) -> AsyncIterator[LocalCluster]:
     """Start the nodes, wait for a leader, and stop the nodes when the `with` block ends. Raises JobFailed."""
-    from shoal_host.local.cluster import LocalCluster
-
     running = LocalCluster(layout, discard, options)
     try:
         await running.start()
