@@ -193,7 +193,23 @@ class ReadEvent(ReadPayload):
 
     def event(self) -> Event:
         """Convert to an `Event`, without decoding the payload."""
-        return self._as(Event)
+        plain = self.data_base64 is self.metadata_base64 is self.clock_time is None
+        if not (plain and self.data_content_type == self.metadata_content_type == JSON):
+            return self._as(Event)
+        # The usual event needs none of the conversions in `_as`, which would double the time.
+        return Event(
+            self.stream_id,
+            self.version,
+            self.position,
+            self.event_id,
+            self.event_type,
+            self.epoch_us,
+            bytes(self.data),
+            None,
+            None if self.metadata == _EMPTY_OBJECT else bytes(self.metadata),
+            None,
+            None if self.tags == _EMPTY_LIST else bytes(self.tags),
+        )
 
     def _as(self, kind: type[EventT], **more: Any) -> EventT:
         """The event as an object of the class `kind`, whose additional fields are in `more`."""

@@ -52,3 +52,11 @@ def test_an_event_without_optional_parts_has_empty_fields_and_is_read_back_witho
     assert (fields["tags"], fields["metadata"], "clock_time" in fields) == ([], {}, False)
     expected = Event("greenhouse", 3, 7, str(event_id), "measured", 2_000_001, b"21.50")
     assert msgspec.json.decode(text, type=ReadEvent).event() == expected
+
+
+def test_an_event_without_a_clock_time_keeps_its_metadata_and_tags():
+    stored = Event(
+        "greenhouse", 3, 7, "id", "measured", 1, b"1", metadata_raw=b'{"a":1}', tags_raw=b'["north"]'
+    )
+    text = msgspec.json.encode(event_json.event(stored, JSON))
+    assert msgspec.json.decode(text, type=ReadEvent).event() == stored

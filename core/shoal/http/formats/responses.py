@@ -10,7 +10,7 @@ from msgspec import UNSET, UnsetType
 from shoal.base.tagged import Sum, read_tag
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_DIGITS
-from shoal.model.event_json import RecordedEvent, SavedSnapshot, event
+from shoal.model.event_json import RecordedEvent, SavedSnapshot, event_as
 from shoal.types import AggregateResult, EventsPage, StreamPage
 
 
@@ -47,14 +47,14 @@ class SnapshotList(msgspec.Struct, frozen=True):
 
 def stream_page(page: StreamPage, media: str) -> StreamEvents:
     """Convert a page of a stream to a response body for the media type `media`."""
-    events = [event(each, media) for each in page.events]
+    events = [event_as(RecordedEvent, each, media) for each in page.events]
     begins_at = UNSET if page.begins_at is None else page.begins_at
     return StreamEvents(page.stream_id, page.version, events, page.next, begins_at)
 
 
 def all_page(page: EventsPage, media: str) -> AllEvents:
     """Convert a page of all streams to a response body for the media type `media`."""
-    return AllEvents([event(each, media) for each in page.events], page.head, page.next)
+    return AllEvents([event_as(RecordedEvent, each, media) for each in page.events], page.head, page.next)
 
 
 class Appended(msgspec.Struct, frozen=True):
