@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import shutil
 import time
@@ -244,6 +245,10 @@ async def receive(directory: str, events: int) -> Seconds:
     from paho.mqtt import client as paho
     from paho.mqtt import enums, publish
 
+    # After its own clean disconnect, `publish` logs that it is not connected. Real failures raise or time out.
+    logging.getLogger(paho.__name__).addFilter(
+        lambda record: "MQTT_CS_DISCONNECTED" not in record.getMessage()
+    )
     port, config = free_port(), Path(directory, "mosquitto.conf")
     config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\nuser root\n")
     broker = program([str(_mosquitto()), "-c", str(config)], port, config.with_suffix(".log"))
