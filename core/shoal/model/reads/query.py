@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -17,11 +17,16 @@ from shoal.types import DEFAULT_COUNT, MAX_VERSION, Condition, EventFilter, Limi
 Matches = Callable[[str, str, Sequence[str]], bool]
 """Whether an event is selected, given its stream id, event type and tags."""
 
+BOARD_STREAMS: Final = "board-*"
+BOARD_READINGS: Final = ("board_measured", "board_minute_summarised")
+"""The event types of the board agent's readings. They count as readings only in `BOARD_STREAMS`."""
+
 
 class ScopedFilter(EventFilter, frozen=True):
-    """A filter restricted to the streams that match one of `patterns`, which come from an access token."""
+    """A filter with restrictions that only the HTTP layer sets. `patterns` come from an access token."""
 
     patterns: tuple[str, ...] = ()
+    board_readings: bool = True
 
 
 def scoped(selection: EventFilter, patterns: tuple[str, ...]) -> EventFilter:
@@ -32,6 +37,18 @@ def scoped(selection: EventFilter, patterns: tuple[str, ...]) -> EventFilter:
 def scope_of(selection: EventFilter) -> tuple[str, ...]:
     """Return the stream patterns that `scoped` attached to `selection`, or an empty tuple."""
     return selection.patterns if isinstance(selection, ScopedFilter) else ()
+
+
+def without_board_readings(selection: EventFilter) -> EventFilter:
+    """Leave the board agent's readings out of `selection`."""
+    # With a stream pattern, the work for one page is limited even if nearly all events are readings.
+    changes = {"board_readings": False, "stream_pattern": selection.stream_pattern or "*"}
+    return ScopedFilter(**msgspec.structs.asdict(selection) | changes)
+
+
+def hides_board_readings(selection: EventFilter) -> bool:
+    """Whether `without_board_readings` was applied to `selection`."""
+    return isinstance(selection, ScopedFilter) and not selection.board_readings
 
 
 def compile_filter(selection: EventFilter) -> Matches:
@@ -47,6 +64,9 @@ def compile_filter(selection: EventFilter) -> Matches:
         parts.append(_stream_pattern(selection.stream_pattern))
     if patterns := scope_of(selection):
         parts.append(_any_of([*map(_stream_pattern, patterns)]))
+    if hides_board_readings(selection):
+        is_reading = _all_of([_any_type(BOARD_READINGS), _stream_pattern(BOARD_STREAMS)])
+        parts.append(lambda stream_id, event_type, tags: not is_reading(stream_id, event_type, tags))
     if selection.query is not None:
         parts.append(compile_query(selection.query))
     return _all_of(parts)

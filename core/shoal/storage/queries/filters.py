@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import apsw
 
-from shoal.model.reads.query import items_of, scope_of
+from shoal.model.reads.query import BOARD_READINGS, BOARD_STREAMS, hides_board_readings, items_of, scope_of
 from shoal.model.rows import POSITION, Row
 from shoal.model.time.timestamps import Span, span_of
 from shoal.storage.tables.time_index import CLOCK_US, HAPPENED_US, has_times
@@ -138,6 +138,9 @@ def select(
     if patterns := scope_of(selection):
         sql += f" AND {in_scope('?')}"
         extra += (globs(patterns),)
+    if hides_board_readings(selection):
+        sql += f" AND NOT (t.name IN ({_marks(BOARD_READINGS)}) AND s.name GLOB ?)"
+        extra += (*BOARD_READINGS, BOARD_STREAMS)
     when, times = happened_in(connection, span_of(selection))
     sql, extra = sql + when, extra + times
     return f"{sql} ORDER BY {driver} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)

@@ -16,7 +16,7 @@ from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Te
 from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model import event_json
 from shoal.model.machine.payload import check_event_id, check_stream_id
-from shoal.model.reads.query import check_filter, check_query, scoped
+from shoal.model.reads.query import check_filter, check_query, scoped, without_board_readings
 from shoal.types import Direction, EventFilter, Limits, Query, QueryItem
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE)
@@ -26,6 +26,7 @@ class EventsRead(ReadQuery, frozen=True, kw_only=True):
     """Returns events of all streams in the order of their positions, beginning after the position `after`.
 
     System streams (`$...`) are included only if `system` is true or `stream_pattern` begins with `$`.
+    `board_readings=false` leaves out the readings that the board agent appends to the streams `board-*`.
     """
 
     after: Position | None = None
@@ -38,6 +39,7 @@ class EventsRead(ReadQuery, frozen=True, kw_only=True):
         Annotated[str, Meta(min_length=1, description="`*` matches any characters, `?` exactly one.")] | None
     ) = None
     system: bool = False
+    board_readings: bool = True
     since: Since | None = None
     until: Until | None = None
 
@@ -97,6 +99,8 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
         until=with_plus(query.until),
     )
     selection = confined(call, requested)
+    if not query.board_readings:
+        selection = without_board_readings(selection)
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         return await sse.tail_all(call, selection, (query.after or 0) if resumed is None else resumed)
