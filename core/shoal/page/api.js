@@ -5,11 +5,11 @@ const TIMEOUT_MS = 60_000;
 
 /** `access` and `info` are the responses of /v1/access and /v1/info. `view` is aborted when the view changes. */
 export const session = {
-  token: sessionStorage.getItem("token"),
-  store: null,
-  access: null,
-  info: null,
-  view: new AbortController(),
+	token: sessionStorage.getItem("token"),
+	store: null,
+	access: null,
+	info: null,
+	view: new AbortController(),
 };
 
 export const may = (role) => ROLES.indexOf(session.access.role) >= ROLES.indexOf(role);
@@ -21,47 +21,47 @@ export const inStore = (...segments) => `v1/stores/${[session.store, ...segments
 
 /** An error with the fields of a problem document. */
 export class Problem extends Error {
-  constructor(fields) {
-    super(fields.detail[0].toUpperCase() + fields.detail.slice(1));
-    this.fields = fields;
-    this.temporary = fields.code === "unreachable" || fields.retryable;
-  }
+	constructor(fields) {
+		super(fields.detail[0].toUpperCase() + fields.detail.slice(1));
+		this.fields = fields;
+		this.temporary = fields.code === "unreachable" || fields.retryable;
+	}
 }
 
 /** A query string without the parameters that have no value. */
 export function queryString(parameters = {}) {
-  const given = Object.entries(parameters).filter(([, value]) => value != null && value !== "");
-  return given.map(([name, value], index) => `${index ? "&" : "?"}${name}=${encodeURIComponent(value)}`).join("");
+	const given = Object.entries(parameters).filter(([, value]) => value != null && value !== "");
+	return given.map(([name, value], index) => `${index ? "&" : "?"}${name}=${encodeURIComponent(value)}`).join("");
 }
 
 /** The decoded response. `body` is an object, or JSON text. Throws Problem. */
 export async function request(method, path, { query, body, reviver, signal, timeoutMs = TIMEOUT_MS } = {}) {
-  const call = new AbortController();
-  const abort = () => call.abort();
-  const timer = setTimeout(abort, timeoutMs);
-  signal?.addEventListener("abort", abort);
-  let response, text;
-  try {
-    response = await fetch(path + queryString(query), {
-      method,
-      headers: { ...authorization(), ...(body && { "Content-Type": "application/json" }) },
-      body: typeof body === "object" ? JSON.stringify(body) : body,
-      cache: "no-store",
-      signal: call.signal,
-    });
-    text = await response.text();
-  } catch {
-    const caveat = method === "GET" ? "" : " It may have made the change nevertheless.";
-    throw new Problem({ code: "unreachable", detail: `The node does not respond.${caveat}` });
-  } finally {
-    clearTimeout(timer);
-    signal?.removeEventListener("abort", abort);
-  }
-  if (response.ok) return text ? JSON.parse(text, reviver) : null;
-  if (response.status === 401 && session.access)
-    signOut("The node no longer accepts this session. Enter a valid token.");
-  if (response.headers.get("Content-Type") === "application/problem+json") throw new Problem(JSON.parse(text));
-  throw new Problem({ code: "unreachable", detail: `A proxy responded with the status ${response.status}.` });
+	const call = new AbortController();
+	const abort = () => call.abort();
+	const timer = setTimeout(abort, timeoutMs);
+	signal?.addEventListener("abort", abort);
+	let response, text;
+	try {
+		response = await fetch(path + queryString(query), {
+			method,
+			headers: { ...authorization(), ...(body && { "Content-Type": "application/json" }) },
+			body: typeof body === "object" ? JSON.stringify(body) : body,
+			cache: "no-store",
+			signal: call.signal,
+		});
+		text = await response.text();
+	} catch {
+		const caveat = method === "GET" ? "" : " It may have made the change nevertheless.";
+		throw new Problem({ code: "unreachable", detail: `The node does not respond.${caveat}` });
+	} finally {
+		clearTimeout(timer);
+		signal?.removeEventListener("abort", abort);
+	}
+	if (response.ok) return text ? JSON.parse(text, reviver) : null;
+	if (response.status === 401 && session.access)
+		signOut("The node no longer accepts this session. Enter a valid token.");
+	if (response.headers.get("Content-Type") === "application/problem+json") throw new Problem(JSON.parse(text));
+	throw new Problem({ code: "unreachable", detail: `A proxy responded with the status ${response.status}.` });
 }
 
 /** A request of the current view. Leaving the view cancels it, which frees one of the browser's few connections. */
@@ -72,13 +72,13 @@ export const read = (path, query) => get(path, { ...query, consistency: "local" 
 
 /** Keeps numbers that a double would round as raw JSON, in browsers that can. */
 function keepDigits(_key, value, context) {
-  const rounded = typeof value === "number" && context?.source.length > 15 && context.source !== String(value);
-  return rounded ? JSON.rawJSON(context.source) : value;
+	const rounded = typeof value === "number" && context?.source.length > 15 && context.source !== String(value);
+	return rounded ? JSON.rawJSON(context.source) : value;
 }
 
 /** Forget the token and everything that was read with it. The sign-in form shows `reason`. */
 export function signOut(reason = "") {
-  sessionStorage.removeItem("token");
-  sessionStorage.setItem("signed-out", reason);
-  location.reload();
+	sessionStorage.removeItem("token");
+	sessionStorage.setItem("signed-out", reason);
+	location.reload();
 }

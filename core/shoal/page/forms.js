@@ -8,77 +8,77 @@ let fields = 0;
 
 /** A control with its label, and an optional explanation below it. */
 export function labelled(label, control, help) {
-  control.id = `field-${++fields}`;
-  if (help) control.setAttribute("aria-describedby", `${control.id}-help`);
-  return h(
-    "div",
-    { class: "field" },
-    h("label", { for: control.id }, label),
-    control,
-    help && h("small", { id: `${control.id}-help` }, help),
-  );
+	control.id = `field-${++fields}`;
+	if (help) control.setAttribute("aria-describedby", `${control.id}-help`);
+	return h(
+		"div",
+		{ class: "field" },
+		h("label", { for: control.id }, label),
+		control,
+		help && h("small", { id: `${control.id}-help` }, help),
+	);
 }
 
 export function field(label, name, { help, ...attributes } = {}) {
-  return labelled(label, h("input", { name, autocapitalize: "off", spellcheck: "false", ...attributes }), help);
+	return labelled(label, h("input", { name, autocapitalize: "off", spellcheck: "false", ...attributes }), help);
 }
 
 /** `options` are pairs of a value and its label. */
 export function select(attributes, options, chosen) {
-  return h(
-    "select",
-    attributes,
-    options.map(([value, label]) => h("option", { value, selected: value === chosen }, visible(label, 60))),
-  );
+	return h(
+		"select",
+		attributes,
+		options.map(([value, label]) => h("option", { value, selected: value === chosen }, visible(label, 60))),
+	);
 }
 
 /** A form that calls `submit` with its values, and shows the error if that throws one. */
 export function form(content, action, submit, ...otherButtons) {
-  const submitButton = h("button", { type: "submit" }, action);
-  const errors = stack();
-  async function onsubmit(event) {
-    event.preventDefault();
-    if (submitButton.hasAttribute("aria-disabled")) return;
-    submitButton.setAttribute("aria-disabled", "true"); // `disabled` would take the focus away
-    errors.replaceChildren();
-    try {
-      await submit(Object.fromEntries(new FormData(event.target)));
-    } catch (error) {
-      errors.append(problem(error));
-    }
-    submitButton.removeAttribute("aria-disabled");
-  }
-  return h("form", { onsubmit }, content, errors, row(otherButtons, submitButton));
+	const submitButton = h("button", { type: "submit" }, action);
+	const errors = stack();
+	async function onsubmit(event) {
+		event.preventDefault();
+		if (submitButton.hasAttribute("aria-disabled")) return;
+		submitButton.setAttribute("aria-disabled", "true"); // `disabled` would take the focus away
+		errors.replaceChildren();
+		try {
+			await submit(Object.fromEntries(new FormData(event.target)));
+		} catch (error) {
+			errors.append(problem(error));
+		}
+		submitButton.removeAttribute("aria-disabled");
+	}
+	return h("form", { onsubmit }, content, errors, row(otherButtons, submitButton));
 }
 
 /** A form whose fields are side by side. */
 export function searchForm(content, submit) {
-  const element = form(content, "Search", submit);
-  element.className = "card filters";
-  element.role = "search";
-  return element;
+	const element = form(content, "Search", submit);
+	element.className = "card filters";
+	element.role = "search";
+	return element;
 }
 
 /** A form in a dialog, which closes when `submit` succeeds. */
 export function ask(title, content, action, submit) {
-  const dialog = h("dialog", { "aria-labelledby": "dialog-title", onclose: () => dialog.remove() });
-  async function submitAndClose(values) {
-    await submit(values);
-    dialog.close();
-  }
-  dialog.append(
-    form(
-      [h("h2", { id: "dialog-title" }, title), content],
-      action,
-      submitAndClose,
-      button("Cancel", () => dialog.close()),
-    ),
-  );
-  document.body.append(dialog);
-  dialog.showModal();
+	const dialog = h("dialog", { "aria-labelledby": "dialog-title", onclose: () => dialog.remove() });
+	async function submitAndClose(values) {
+		await submit(values);
+		dialog.close();
+	}
+	dialog.append(
+		form(
+			[h("h2", { id: "dialog-title" }, title), content],
+			action,
+			submitAndClose,
+			button("Cancel", () => dialog.close()),
+		),
+	);
+	document.body.append(dialog);
+	dialog.showModal();
 }
 
 /** A button that explains the consequence of `act`, and asks first. */
 export function confirmed(label, consequence, act) {
-  return button(label, () => ask(`${label}?`, h("p", {}, consequence), label, act));
+	return button(label, () => ask(`${label}?`, h("p", {}, consequence), label, act));
 }

@@ -10,87 +10,87 @@ const SILENCE_MS = 45_000; // three of the node's heartbeats
 const feeds = new Map();
 
 class Feed {
-  ports = new Set();
-  #events = [];
-  #characters = 0;
-  #connection = null;
+	ports = new Set();
+	#events = [];
+	#characters = 0;
+	#connection = null;
 
-  /** Runs while there are ports. Each connection begins at the head, since tabs read what they have missed. */
-  async run(source) {
-    const batches = setInterval(() => this.#events.length && this.#send(false), BATCH_MS);
-    while (this.ports.size) {
-      this.#connection = new AbortController();
-      // The tabs detect an unresponsive node or a refused token through their own requests.
-      await this.#follow(source).catch((error) => console.debug("The live connection ended:", error));
-      this.#connection.abort();
-      await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
-    }
-    clearInterval(batches);
-  }
+	/** Runs while there are ports. Each connection begins at the head, since tabs read what they have missed. */
+	async run(source) {
+		const batches = setInterval(() => this.#events.length && this.#send(false), BATCH_MS);
+		while (this.ports.size) {
+			this.#connection = new AbortController();
+			// The tabs detect an unresponsive node or a refused token through their own requests.
+			await this.#follow(source).catch((error) => console.debug("The live connection ended:", error));
+			this.#connection.abort();
+			await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+		}
+		clearInterval(batches);
+	}
 
-  leave(port) {
-    if (this.ports.delete(port) && !this.ports.size) this.#connection.abort();
-  }
+	leave(port) {
+		if (this.ports.delete(port) && !this.ports.size) this.#connection.abort();
+	}
 
-  async #follow({ url, headers }) {
-    const newest = await this.#fetch(`${url}?consistency=local&direction=backward&limit=1`, headers);
-    const { head } = await this.#inTime(newest.json());
-    const live = await this.#fetch(`${url}?consistency=local&after=${head}`, {
-      ...headers,
-      Accept: "text/event-stream",
-    });
-    this.#send(true);
-    const reader = live.body.pipeThrough(new TextDecoderStream()).getReader();
-    let rest = "";
-    // Nobody can read a flood of events, and sending it would slow the node down: skip ahead instead.
-    while (this.#events.length < BATCH_EVENTS && this.#characters < BATCH_CHARACTERS) {
-      const { value, done } = await this.#inTime(reader.read());
-      if (done) return;
-      this.#characters += value.length;
-      const lines = (rest + value).split("\n");
-      rest = lines.pop();
-      const messages = lines.filter((line) => line.startsWith("data: ")).map((line) => JSON.parse(line.slice(6)));
-      this.#events.push(...messages.filter((message) => "event_type" in message));
-    }
-  }
+	async #follow({ url, headers }) {
+		const newest = await this.#fetch(`${url}?consistency=local&direction=backward&limit=1`, headers);
+		const { head } = await this.#inTime(newest.json());
+		const live = await this.#fetch(`${url}?consistency=local&after=${head}`, {
+			...headers,
+			Accept: "text/event-stream",
+		});
+		this.#send(true);
+		const reader = live.body.pipeThrough(new TextDecoderStream()).getReader();
+		let rest = "";
+		// Nobody can read a flood of events, and sending it would slow the node down: skip ahead instead.
+		while (this.#events.length < BATCH_EVENTS && this.#characters < BATCH_CHARACTERS) {
+			const { value, done } = await this.#inTime(reader.read());
+			if (done) return;
+			this.#characters += value.length;
+			const lines = (rest + value).split("\n");
+			rest = lines.pop();
+			const messages = lines.filter((line) => line.startsWith("data: ")).map((line) => JSON.parse(line.slice(6)));
+			this.#events.push(...messages.filter((message) => "event_type" in message));
+		}
+	}
 
-  async #fetch(url, headers) {
-    const response = await this.#inTime(fetch(url, { headers, cache: "no-store", signal: this.#connection.signal }));
-    if (!response.ok) throw new Error(`status ${response.status}`);
-    return response;
-  }
+	async #fetch(url, headers) {
+		const response = await this.#inTime(fetch(url, { headers, cache: "no-store", signal: this.#connection.signal }));
+		if (!response.ok) throw new Error(`status ${response.status}`);
+		return response;
+	}
 
-  /** A board that loses its power does not close its connections. */
-  #inTime(promise) {
-    const timer = setTimeout(() => this.#connection.abort(), SILENCE_MS);
-    return promise.finally(() => clearTimeout(timer));
-  }
+	/** A board that loses its power does not close its connections. */
+	#inTime(promise) {
+		const timer = setTimeout(() => this.#connection.abort(), SILENCE_MS);
+		return promise.finally(() => clearTimeout(timer));
+	}
 
-  #send(gap) {
-    const events = this.#events.splice(0);
-    this.#characters = 0;
-    for (const port of this.ports) port.postMessage({ events, gap });
-  }
+	#send(gap) {
+		const events = this.#events.splice(0);
+		this.#characters = 0;
+		for (const port of this.ports) port.postMessage({ events, gap });
+	}
 }
 
 /** A tab sends the source that it wants to follow, or null. */
 function subscribe(port, source) {
-  for (const feed of feeds.values()) feed.leave(port);
-  if (!source) return;
-  const key = JSON.stringify(source);
-  if (feeds.has(key)) {
-    feeds.get(key).ports.add(port);
-    port.postMessage({ events: [], gap: true });
-  } else {
-    const feed = new Feed();
-    feeds.set(key, feed);
-    feed.ports.add(port);
-    feed.run(source).finally(() => feeds.delete(key));
-  }
+	for (const feed of feeds.values()) feed.leave(port);
+	if (!source) return;
+	const key = JSON.stringify(source);
+	if (feeds.has(key)) {
+		feeds.get(key).ports.add(port);
+		port.postMessage({ events: [], gap: true });
+	} else {
+		const feed = new Feed();
+		feeds.set(key, feed);
+		feed.ports.add(port);
+		feed.run(source).finally(() => feeds.delete(key));
+	}
 }
 
 function serve(port) {
-  port.onmessage = ({ data }) => subscribe(port, data);
+	port.onmessage = ({ data }) => subscribe(port, data);
 }
 
 if ("onconnect" in self) self.onconnect = ({ ports }) => serve(ports[0]);

@@ -9,22 +9,22 @@ const listeners = new Set();
 
 /** Call `listener` with `{events, gap}` until `signal` is aborted. After a gap, the view has to read again. */
 export function onEvents(signal, listener) {
-  if (signal.aborted) return;
-  listeners.add(listener);
-  updateWorker();
-  signal.addEventListener("abort", () => {
-    listeners.delete(listener);
-    updateWorker();
-  });
+	if (signal.aborted) return;
+	listeners.add(listener);
+	updateWorker();
+	signal.addEventListener("abort", () => {
+		listeners.delete(listener);
+		updateWorker();
+	});
 }
 
 function updateWorker() {
-  const source = { url: new URL(inStore("events"), location.href).href, headers: authorization() };
-  port.postMessage(listeners.size && !document.hidden ? source : null);
+	const source = { url: new URL(inStore("events"), location.href).href, headers: authorization() };
+	port.postMessage(listeners.size && !document.hidden ? source : null);
 }
 
 port.onmessage = ({ data }) => {
-  for (const listener of listeners) listener(data);
+	for (const listener of listeners) listener(data);
 };
 document.addEventListener("visibilitychange", updateWorker);
 addEventListener("pagehide", () => port.postMessage(null));

@@ -6,46 +6,46 @@ import { hint, problem, stack } from "./widgets.js";
 export const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 export async function untilVisible() {
-  if (!document.hidden) return;
-  await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+	if (!document.hidden) return;
+	await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
 }
 
 /** Call `step` repeatedly while the tab is visible, until `signal` is aborted. */
 export async function repeat(signal, pauseMs, step) {
-  while (!signal?.aborted) {
-    await step();
-    await pause(pauseMs);
-    await untilVisible();
-  }
+	while (!signal?.aborted) {
+		await step();
+		await pause(pauseMs);
+		await untilVisible();
+	}
 }
 
 /** Wrap `work` so that all calls while it runs lead to one more run. */
 export function coalesced(work) {
-  let running = null;
-  let wanted = false;
-  async function run() {
-    while (wanted) {
-      wanted = false;
-      await work();
-    }
-  }
-  return () => {
-    wanted = true;
-    running ??= run().finally(() => (running = null));
-    return running;
-  };
+	let running = null;
+	let wanted = false;
+	async function run() {
+		while (wanted) {
+			wanted = false;
+			await work();
+		}
+	}
+	return () => {
+		wanted = true;
+		running ??= run().finally(() => (running = null));
+		return running;
+	};
 }
 
 /** An element that shows what `render` returns, or its error, each time its method `refresh` is called. */
 export function region(render) {
-  const element = stack(hint("Loading…"));
-  element.refresh = coalesced(async () => patch(element, await render().catch(problem)));
-  return element;
+	const element = stack(hint("Loading…"));
+	element.refresh = coalesced(async () => patch(element, await render().catch(problem)));
+	return element;
 }
 
 /** A region that refreshes itself. */
 export function polled(signal, pauseMs, render) {
-  const element = region(render);
-  repeat(signal, pauseMs, element.refresh);
-  return element;
+	const element = region(render);
+	repeat(signal, pauseMs, element.refresh);
+	return element;
 }

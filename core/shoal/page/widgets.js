@@ -20,12 +20,12 @@ export const problem = (error) => h("p", { class: "notice warning", role: "alert
 
 /** An explanation by the page itself. Text between backticks is shown as code. */
 export function hint(...content) {
-  const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
-  return h(
-    "p",
-    { class: "muted" },
-    content.map((each) => (typeof each === "string" ? withCode(each) : each)),
-  );
+	const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+	return h(
+		"p",
+		{ class: "muted" },
+		content.map((each) => (typeof each === "string" ? withCode(each) : each)),
+	);
 }
 
 export const row = (...content) => h("div", { class: "row" }, content);
@@ -36,45 +36,45 @@ export const heading = (title, ...controls) => row(h("h1", { tabindex: -1 }, tit
 
 /** Labelled values. Those that are null or false are left out. */
 export function facts(values) {
-  const known = Object.entries(values).filter(([, value]) => value != null && value !== false);
-  return h(
-    "dl",
-    {},
-    known.map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)]),
-  );
+	const known = Object.entries(values).filter(([, value]) => value != null && value !== false);
+	return h(
+		"dl",
+		{},
+		known.map(([label, value]) => [h("dt", {}, label), h("dd", {}, value)]),
+	);
 }
 
 /** `columns` maps each heading to a function that gives the cell for an item. */
 export function table(columns, items) {
-  const headings = Object.keys(columns).map((label) => h("th", { scope: "col" }, label));
-  return h("table", {}, h("thead", {}, h("tr", {}, headings)), h("tbody", {}, tableRows(columns, items)));
+	const headings = Object.keys(columns).map((label) => h("th", { scope: "col" }, label));
+	return h("table", {}, h("thead", {}, h("tr", {}, headings)), h("tbody", {}, tableRows(columns, items)));
 }
 
 export function tableRows(columns, items) {
-  const cells = (item) => Object.entries(columns).map(([label, cell]) => h("td", { "data-label": label }, cell(item)));
-  return items.map((item) => h("tr", {}, cells(item)));
+	const cells = (item) => Object.entries(columns).map(([label, cell]) => h("td", { "data-label": label }, cell(item)));
+	return items.map((item) => h("tr", {}, cells(item)));
 }
 
 /** Preformatted text. A long text is truncated, and can be downloaded in full. */
 export function block(content) {
-  return [
-    h("pre", { tabindex: 0 }, visible(content, SHOWN_CHARACTERS)),
-    content.length > SHOWN_CHARACTERS &&
-      button(`Download all ${count(content.length, "character")}`, () => download(content)),
-  ];
+	return [
+		h("pre", { tabindex: 0 }, visible(content, SHOWN_CHARACTERS)),
+		content.length > SHOWN_CHARACTERS &&
+			button(`Download all ${count(content.length, "character")}`, () => download(content)),
+	];
 }
 
 export const json = (value) => block(JSON.stringify(value, null, 2));
 
 /** The `data` or `metadata` of an event or a snapshot. */
 export function payload(stored, part) {
-  const encoded = stored[`${part}_base64`];
-  if (encoded === undefined) return json(stored[part] ?? null);
-  return [hint(text(stored[`${part}_content_type`]), ", shown as Base64"), block(encoded)];
+	const encoded = stored[`${part}_base64`];
+	if (encoded === undefined) return json(stored[part] ?? null);
+	return [hint(text(stored[`${part}_content_type`]), ", shown as Base64"), block(encoded)];
 }
 
 export function download(content, name = "shoal.txt") {
-  const href = URL.createObjectURL(new Blob([content], { type: "text/plain" }));
-  h("a", { href, download: name }).click();
-  URL.revokeObjectURL(href);
+	const href = URL.createObjectURL(new Blob([content], { type: "text/plain" }));
+	h("a", { href, download: name }).click();
+	URL.revokeObjectURL(href);
 }

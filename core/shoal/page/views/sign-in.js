@@ -7,46 +7,46 @@ import { heading, hint, warning } from "../widgets.js";
 
 /** What this tab may do, according to /v1/access, once it has a token that the node accepts. */
 export async function signIn(parent) {
-  if (session.token || !("needsToken" in document.body.dataset)) {
-    try {
-      return await get("v1/access");
-    } catch (error) {
-      if (error.fields?.code !== "unauthorized") throw error;
-    }
-  }
-  return new Promise((resolve) => {
-    parent.replaceChildren(tokenForm(resolve));
-    parent.querySelector("input").focus();
-  });
+	if (session.token || !("needsToken" in document.body.dataset)) {
+		try {
+			return await get("v1/access");
+		} catch (error) {
+			if (error.fields?.code !== "unauthorized") throw error;
+		}
+	}
+	return new Promise((resolve) => {
+		parent.replaceChildren(tokenForm(resolve));
+		parent.querySelector("input").focus();
+	});
 }
 
 function tokenForm(accepted) {
-  async function submit({ token }) {
-    if (!/^[!-~]+$/.test(token.trim()))
-      throw new Error("That is not a token. Copy it again, without the text around it.");
-    session.token = token.trim();
-    accepted(await get("v1/access"));
-    sessionStorage.setItem("token", session.token);
-    sessionStorage.removeItem("signed-out");
-  }
-  const reason = sessionStorage.getItem("signed-out");
-  return h(
-    "div",
-    { class: "card narrow" },
-    heading("Sign in"),
-    reason && warning(reason),
-    form(
-      field("Token", "token", {
-        type: "password",
-        required: true,
-        autocomplete: "current-password",
-        help: "It is kept until you close this tab.",
-      }),
-      "Sign in",
-      submit,
-    ),
-    hint(
-      "For a flashed card, it is in the file that `shoal flash` named. Otherwise make one on the board with `shoal tokens create --role read`.",
-    ),
-  );
+	async function submit({ token }) {
+		if (!/^[!-~]+$/.test(token.trim()))
+			throw new Error("That is not a token. Copy it again, without the text around it.");
+		session.token = token.trim();
+		accepted(await get("v1/access"));
+		sessionStorage.setItem("token", session.token);
+		sessionStorage.removeItem("signed-out");
+	}
+	const reason = sessionStorage.getItem("signed-out");
+	return h(
+		"div",
+		{ class: "card narrow" },
+		heading("Sign in"),
+		reason && warning(reason),
+		form(
+			field("Token", "token", {
+				type: "password",
+				required: true,
+				autocomplete: "current-password",
+				help: "It is kept until you close this tab.",
+			}),
+			"Sign in",
+			submit,
+		),
+		hint(
+			"For a flashed card, it is in the file that `shoal flash` named. Otherwise make one on the board with `shoal tokens create --role read`.",
+		),
+	);
 }
