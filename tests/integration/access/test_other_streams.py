@@ -25,6 +25,7 @@ from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.queries import queries, related, series_candidates
+from shoal.store.dashboard import ChartQuery, DashboardChart, save_charts
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import HttpNode, Reply, configured
 from tests.support.fixtures.nodes import commit
@@ -245,6 +246,9 @@ async def node(directory: Path, patterns: tuple[str, ...], seed: int, side: int)
         assert store._context.memory.base == len(events) - 30
         await store.subscriptions.create(*(("stream", "secret"), ("event_type", "c"))[side], "other")
         await store.subscriptions.create("all", None, f"copy-of-{OTHERS[side][0]}")
+        hidden = ChartQuery("n", OTHERS[side][0]), ChartQuery(("secret", "n")[side], stream_pattern="*")
+        charts = [DashboardChart("Chart", one) for one in (*hidden, ChartQuery("n", "kitchen-1"))]
+        await save_charts(store, charts[side:], None)
         yield Client(HttpNode(shoald.urls[0], session), token)
 
 

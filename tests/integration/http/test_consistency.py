@@ -26,7 +26,8 @@ READS = sorted(
         for route in ROUTES
         if issubclass(route.query, ReadQuery)
         and not {"subscriptions", "subscription-stats", "retention"} & {*route.path.split("/")}
-        and route.path not in {"/series", "/related"}  # they need SQLite: see test_series_and_related.py
+        and route.path
+        not in {"/dashboard", "/series", "/related"}  # they need SQLite: see test_series_and_related.py
         and not route.path.startswith(("/events/{event_id}/", "/correlations/"))  # these need SQLite too
     }
 )

@@ -52,6 +52,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Retention and `shoal scavenge` can write events to an archive before they remove them.",
         "Causation ids and correlation ids are indexed. Existing events are added to the index in the background.",
         "Inputs store MQTT messages, and outputs send events to other systems (`shoal input`, `shoal output`).",
+        "The dashboard of the web page is kept in the store, so that every browser shows it.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -92,6 +93,9 @@ ARCHIVES: Final = 3
 
 CONNECTORS: Final = 3
 """From this level on, inputs and outputs can be defined."""
+
+DASHBOARDS: Final = 3
+"""From this level on, a store can have a dashboard."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -1,0 +1,71 @@
+"""Routes of the dashboard, which holds the charts that the web page shows in every browser."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+
+from shoal.errors import AlreadyExists
+from shoal.http.protocol.auth import Access
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import NoQuery, ReadQuery
+from shoal.http.protocol.routing import Body, Response, Route
+from shoal.store.dashboard import (
+    MAX_CHARTS,
+    ChartQuery,
+    DashboardChart,
+    load_charts,
+    revision_of,
+    save_charts,
+)
+
+
+class Dashboard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The charts of a store, in order.
+
+    Send the `revision` that you read, and the request fails with `already-exists` if the charts have changed since.
+    Without `revision`, the request replaces any charts.
+    """
+
+    charts: Annotated[list[DashboardChart], Meta(max_length=MAX_CHARTS)]
+    revision: str | None = None
+
+
+async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Respond with the charts. A limited token gets only those whose stream or whole pattern it may read."""
+    charts = [each for each in await load_charts(call.store) if _may_see(call.access, each.query)]
+    return call.respond_with_data(Dashboard(charts, revision_of(charts)))
+
+
+def _may_see(access: Access, query: ChartQuery) -> bool:
+    # A wider pattern is hidden, because its title and field may describe other streams.
+    return access.covers(query.stream_pattern or "*") if query.stream is None else access.allows(query.stream)
+
+
+async def put(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Replace all charts."""
+    sent = await call.decoded(Dashboard, call.context.limits)
+    await save_charts(call.store, sent.charts, sent.revision)
+    return call.respond(Dashboard(sent.charts, revision_of(sent.charts)))
+
+
+_DASHBOARD: Final = {200: Response("The dashboard", Dashboard)}
+
+ROUTES: Final[tuple[Route[Any], ...]] = (
+    Route("GET", "/dashboard", show, ReadQuery, "read", "Get the dashboard", _DASHBOARD),
+    Route(
+        "PUT",
+        "/dashboard",
+        put,
+        NoQuery,
+        "admin",
+        "Replace the dashboard",
+        _DASHBOARD,
+        Body(Dashboard),
+        problems=(AlreadyExists,),
+        all_streams=True,
+    ),
+)
