@@ -193,7 +193,7 @@ class ReadEvent(ReadPayload):
 
     def event(self) -> Event:
         """Convert to an `Event`, without decoding the payload."""
-        plain = self.data_base64 is self.metadata_base64 is self.clock_time is None
+        plain = self.data_base64 is None and self.metadata_base64 is None and self.clock_time is None
         if not (plain and self.data_content_type == self.metadata_content_type == JSON):
             return self._as(Event)
         # The usual event needs none of the conversions in `_as`, which would double the time.
