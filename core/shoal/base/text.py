@@ -1,4 +1,4 @@
-"""Escapes control characters in user-supplied text, so that the text is safe to log or print."""
+"""Escapes user-supplied text, so that the text is safe to log, to print, or to open in a spreadsheet."""
 
 from __future__ import annotations
 
@@ -9,6 +9,15 @@ _UNSAFE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud80
 """Matches control characters, Unicode line breaks, text direction overrides and surrogates."""
 _UNSAFE_IN_JSON: Final = re.compile(rb"\x7f|\xc2[\x80-\x9f]|\xe2\x80[\xa8-\xae]|\xe2\x81[\xa6-\xa9]")
 """Matches the UTF-8 encoding of each `_UNSAFE` character that JSON allows unescaped in a string."""
+_BEFORE_FORMULA: Final = re.compile(
+    r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
+)
+"""Matches the positions where an apostrophe must be inserted to keep a spreadsheet from seeing a formula.
+
+These include positions inside a cell, because a spreadsheet may split even a quoted cell at a semicolon, tab or line
+break.
+"""
+_NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
 
 
 def escape_controls(text: str) -> str:
@@ -19,6 +28,11 @@ def escape_controls(text: str) -> str:
 def escape_lines(text: str) -> str:
     """Like `escape_controls`, but line breaks stay and tabs become spaces."""
     return "\n".join(escape_controls(line.expandtabs()) for line in text.split("\n"))
+
+
+def escape_formulas(text: str) -> str:
+    """Escape `text` so that no spreadsheet treats it as a formula."""
+    return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)
 
 
 def escape_json_controls(document: bytes) -> bytes:

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.tagged import Overwrite, Sum, read_tag
+from shoal.base.text import escape_formulas
 from shoal.errors import InvalidRequest
 from shoal.model.event_json import event_fields
 from shoal.model.machine.payload import exact_value
@@ -25,18 +26,9 @@ MEMORY_BYTES: Final = 16 * 1024 * 1024
 """The size above which rows are buffered in a temporary file instead of in memory."""
 TEXT_AT_ONCE: Final = 64 * 1024
 
-_BEFORE_FORMULA: Final = re.compile(
-    r"""(?:^|(?<=[;\t\r\n]))(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^(?=[\t\r])"""
-)
-"""Matches the positions where an apostrophe must be inserted to keep a spreadsheet from seeing a formula.
-
-These include positions inside a cell, because a spreadsheet may split even a quoted cell at a semicolon, tab or line
-break.
-"""
 _PROTECTION: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))'(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^'(?=[\t\r])"""
 )
-_NUMBER: Final = re.compile(r"[+-]?\d+([.,]\d+)*")
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
@@ -73,7 +65,7 @@ class EventTable:
         """Pass the whole table to `write` as text, piece by piece. `advance` counts the rows."""
         text = io.StringIO()
         table = csv.writer(text, lineterminator="\r\n")
-        table.writerow(map(_protected, self.columns))
+        table.writerow(map(escape_formulas, self.columns))
         for row, _ in self.rows():
             advance(1)
             table.writerow([_cell(row.get(column)) for column in self.columns])
@@ -113,17 +105,12 @@ def _flat(data: Mapping[Any, Any], before: str = "") -> Iterable[tuple[str, obje
 def _cell(value: object) -> object:
     if value is None or (isinstance(value, (int, float, Decimal)) and not isinstance(value, bool)):
         return value
-    return _protected(as_text(value))
+    return escape_formulas(as_text(value))
 
 
 def as_text(value: object) -> str:
     """Return a string unchanged, and any other value as JSON."""
     return value if isinstance(value, str) else _encode(value).decode()
-
-
-def _protected(text: str) -> str:
-    """Escape `text` so that no spreadsheet treats it as a formula."""
-    return text if _NUMBER.fullmatch(text) else _BEFORE_FORMULA.sub("'", text)
 
 
 def unprotected(cell: str) -> str:

@@ -35,6 +35,8 @@ CONFINED = {
     "/copies",
     "/scavenge",
     "/series",
+    "/latest",
+    "/dashboard",
     "/related",
     "/export",
     "/correlations/{id}",
@@ -143,6 +145,19 @@ async def test_series_and_related_events_include_only_the_streams_of_the_token(g
     series = await guarded.call("two", "GET", "/v1/series?type=t&field=n&points=1")
     assert series.json["points"][0]["count"] == len(own)
     assert (await guarded.call("two", "GET", "/v1/series?stream=secret&field=n")).code == "forbidden"
+
+
+async def test_any_pattern_finds_the_series_and_latest_values_of_only_the_tokens_streams(
+    guarded: Guarded,
+) -> None:
+    own = sorted(
+        {event["stream_id"] for event in (await guarded.call("two", "GET", "/v1/events")).json["events"]}
+    )
+    series = await guarded.call("two", "GET", "/v1/series?stream_pattern=*&field=n")
+    assert [each["stream_id"] for each in series.json["series"]] == own
+    latest = await guarded.call("two", "GET", "/v1/latest?stream_pattern=*")
+    assert [each["stream_id"] for each in latest.json["streams"]] == own
+    assert (await guarded.call("two", "GET", "/v1/latest?stream=secret")).code == "forbidden"
 
 
 async def test_events_are_removed_only_within_the_patterns_of_the_token(guarded: Guarded) -> None:

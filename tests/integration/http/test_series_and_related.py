@@ -42,8 +42,17 @@ async def test_a_series_has_the_intervals_with_values(node: HttpNode) -> None:
     fifth = {"time": "2026-12-12T12:00:40.000000Z", "epoch_us": NOON_US + 40_000_000}
     assert reply.json == {
         "points": [
-            first | {"min": 3.5, "max": 5, "last": 3.5, "count": 2},
-            fifth | {"min": 7, "max": 7, "last": 7, "count": 1},
+            first
+            | {
+                "min": 3.5,
+                "max": 5,
+                "last": 3.5,
+                "count": 2,
+                "mean": 4.25,
+                "last_epoch_us": NOON_US + 2_000_000,
+            },
+            fifth
+            | {"min": 7, "max": 7, "last": 7, "count": 1, "mean": 7, "last_epoch_us": NOON_US + 45_000_000},
         ],
         "interval_us": 10_000_000,
         "sampled": False,
@@ -108,6 +117,13 @@ async def test_related_events_come_in_pages(
         ("series?type=t&field=n&max_field=0.0.0.0.0", "max_field"),
         ("series?type=t&field=n&from=yesterday", "from"),
         ("series?type=t&field=n&points=0", "points"),
+        ("series?field=n&stream=a&stream_pattern=a", "stream_pattern"),
+        ("series?field=n&stream_pattern=a%00", "stream_pattern"),
+        ("series?field=n&stream_pattern=a&after=%00", "after"),
+        ("series?field=n&stream=a&limit=1", "limit"),
+        ("series?field=n&stream=a&states=true&min_field=n", "states"),
+        ("series?field=n&stream=a&format=xls", "format"),
+        ("latest?search=%00", "search"),
         ("related", "correlation_id"),
         ("related?correlation_id=x&causation_id=x", "correlation_id"),
         ("related?correlation_id=x&after=4", "after"),
@@ -118,7 +134,7 @@ async def test_a_refusal_names_the_parameter(node: HttpNode, path: str, paramete
     assert (reply.code, reply.json["pointer"]) == ("invalid-request", parameter)
 
 
-@pytest.mark.parametrize("path", ["series?type=t&field=n", "related?causation_id=x"])
+@pytest.mark.parametrize("path", ["series?type=t&field=n", "related?causation_id=x", "latest?limit=1"])
 async def test_scans_wait_for_a_position_like_other_reads(node: HttpNode, path: str) -> None:
     assert (await node.call("GET", f"/v1/{path}&consistency=leader&wait_for=3")).status == 200
     assert (await node.call("GET", f"/v1/{path}&wait_for=4&wait_ms=1")).code == "timeout"

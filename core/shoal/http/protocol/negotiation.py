@@ -12,6 +12,7 @@ NDJSON: Final = "application/x-ndjson"
 SSE: Final = "text/event-stream"
 OPENAPI: Final = "application/vnd.oai.openapi+json"
 TEXT: Final = "text/plain"
+CSV: Final = "text/csv"
 OPEN_METRICS: Final = "application/openmetrics-text"
 BINARY: Final = "application/octet-stream"
 

@@ -227,8 +227,7 @@ def leaves(data: Any, steps: FieldPath = ()) -> Iterator[tuple[FieldPath, Any]]:
     value = value_at(data, ()) if steps and isinstance(data, dict) else data
     if isinstance(value, dict | list):
         for key, each in data.items() if isinstance(data, dict) else enumerate(data):
-            if isinstance(key, str) or isinstance(data, list):  # no path leads to other keys of CBOR
-                yield from leaves(each, (*steps, str(key)))
+            yield from leaves(each, (*steps, str(key)))
     elif steps:
         yield steps, value
 

@@ -42,6 +42,8 @@ from shoal.storage.queries.filters import (
     select,
 )
 from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.latest import latest as latest  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.payloads import joined_payloads as joined_payloads  # noqa: PLC0414 - as above
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries

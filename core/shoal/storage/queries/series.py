@@ -119,8 +119,8 @@ def _grouped_json(
     """Yield one summary per time interval of the events with JSON data, computed in SQLite."""
     named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
     value_in = _state_in if fields.states else _number_in
-    paths = {name: _json_paths(name, path) for name, path in named.items()}
-    texts = ", ".join(f"{_text_at(each)} AS {name}" for name, each in paths.items())
+    paths = {name: json_paths(name, path) for name, path in named.items()}
+    texts = ", ".join(f"{text_at(each)} AS {name}" for name, each in paths.items())
     numbers = ", ".join(f"{value_in(name)} AS {name}" for name in paths)
     # OFFSET keeps SQLite from merging the subqueries, which would repeat the JSON extraction at each use of a value.
     # SQL's max() cannot compare tuples, so the `last` column encodes (time, position, value) as sortable text.
@@ -150,7 +150,7 @@ def _grouped_json(
         )
 
 
-def _json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
+def json_paths(name: str, path: FieldPath | None) -> dict[str, str]:
     """Return the JSON paths that `path` may mean, as named SQL arguments. A number may be a key or an index."""
     if path is None:
         return {}
@@ -162,7 +162,7 @@ def _json_steps(step: str) -> tuple[str, ...]:
     return (f'."{step}"', f"[{step}]") if is_index(step) else (f".{json.dumps(step)}",)
 
 
-def _text_at(paths: dict[str, str]) -> str:
+def text_at(paths: dict[str, str]) -> str:
     """Return SQL for the JSON text at the first of the paths that exists in an event's data."""
     tried = ", ".join(f"nullif(CAST(e.data AS TEXT) -> :{name}, 'null')" for name in paths)
     return f"coalesce({tried}, NULL)" if paths else "NULL"

@@ -13,6 +13,7 @@ from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, StoreState
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
 from shoal.model.machine.stored_ids import StoredId
+from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import Row
 from shoal.model.time.timestamps import Span
@@ -380,7 +381,13 @@ class Queries(Protocol):
         """
 
     def series(self, connection: Any, view: ScanView, query: SeriesQuery) -> Series:
-        """Return the values of a numeric field over time, from a sample if there are too many rows or bytes."""
+        """Return the values of a field over time, from a sample if there are too many rows or bytes."""
+
+    def stream_ids(self, connection: Any, view: ScanView, search: StreamSearch, count: int) -> list[str]:
+        """Return the ids of the first `count` readable streams that match `search`, in ascending order."""
+
+    def latest(self, connection: Any, view: ScanView, names: Sequence[str]) -> list[LatestStream]:
+        """Return the latest values of each named stream that has readable events."""
 
     def events_of_id(
         self, connection: Any, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()

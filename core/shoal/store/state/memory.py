@@ -7,7 +7,7 @@ is not trimmed while a log entry is in flight, because that entry's database rea
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import Protocol
 
@@ -247,10 +247,18 @@ class StoreMemory:
         self, selection: EventFilter, low: int, high: int, count: int, *, backward: bool
     ) -> list[Row]:
         """Return up to `count` readable in-memory rows that match `selection`."""
+        return self._selected(self.tail.candidates(selection, low, high, backward=backward), selection, count)
+
+    def matching_in_stream(self, selection: EventFilter, stream_id: str) -> list[Row]:
+        """Return all readable in-memory rows of one stream that match `selection`."""
+        rows = self.tail.of_stream_within(stream_id, self.base + 1, self.state.position)
+        return self._selected(rows, selection, None)
+
+    def _selected(self, rows: Iterable[Row], selection: EventFilter, count: int | None) -> list[Row]:
         matches = compile_filter(selection)
         span = span_of(selection)
         found: list[Row] = []
-        for row in self.tail.candidates(selection, low, high, backward=backward):
+        for row in rows:
             tags = () if row[TAGS] is None else decode_tags(row[TAGS])
             in_range = span is None or span.has(happened(row))
             if in_range and matches(row[STREAM_ID], row[EVENT_TYPE], tags) and not self.hides(row):

@@ -1,15 +1,18 @@
-"""Reads that scan the payloads of many events: time series of a field, and searches for a value in the metadata."""
+"""Reads that scan the payloads of many events: time series, latest values, and searches in the metadata."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import Timeout
+from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import (
     STREAM_ID,
 )
+from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
 from shoal.store.common.scan_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
@@ -18,6 +21,8 @@ from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 CONCURRENT_SCANS: Final = 2
 """How many scans run at once. Others wait without a thread, so that a large dashboard cannot block other requests."""
 WAITING_SCANS: Final = 64
+_LOOK_BACK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 * 10**6, 2**62)
+"""The value before a range is searched in ever longer spans, so that few events are read if there is a recent one."""
 
 
 class LocalScans:
@@ -43,6 +48,33 @@ class LocalScans:
                     context.queries.series, view, query._replace(only_sample=True)
                 )
 
+    async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:
+        """Return a series of one point that ends with the last value before the query's range, or of no point."""
+        found = Series({}, 1, sampled=False)
+        end_us = start_us = EARLIEST_US if query.since_us is None else query.since_us
+        for length_us in _LOOK_BACK_US:
+            if found.points or found.sampled or end_us == EARLIEST_US:
+                break
+            since_us = max(EARLIEST_US, start_us - length_us)
+            found = await self.series(query._replace(since_us=since_us, until_us=end_us - 1, points=1), scope)
+            end_us = since_us
+        return found
+
+    async def stream_ids(self, search: StreamSearch, scope: Scope, count: int) -> list[str]:
+        """Return the ids of the first `count` streams that match `search`. Raises Timeout."""
+        context = self._context
+        view = scan_view(context, scope, EventFilter(system=scope.system), search.stream_id)
+        return await context.reader.run(context.queries.stream_ids, view, search, count)
+
+    async def latest(self, stream_ids: Sequence[str], scope: Scope) -> list[LatestStream]:
+        """Return the latest values of streams that `stream_ids` has found. Raises Timeout, TooBusy."""
+        context = self._context
+        selection = EventFilter(system=scope.system)
+        async with self._limiter.take():
+            tail = [row for each in stream_ids for row in context.memory.matching_in_stream(selection, each)]
+            view = ScanView(scope, context.memory.base, dict(context.memory.hidden()), tail)
+            return await context.reader.run(context.queries.latest, view, stream_ids)
+
     async def related(
         self, relation: Relation, scope: Scope, after: int | None, count: int, direction: Direction
     ) -> EventsPage:
@@ -66,9 +98,10 @@ def scan_view(
 ) -> ScanView:
     """Return what a reader thread needs to see the current state: the selected rows in memory, and recent deletes."""
     memory = context.memory
-    rows = memory.matching(selection, memory.base + 1, memory.state.position, MAX_VERSION, backward=False)
-    if stream_id is not None:
-        rows = [row for row in rows if row[STREAM_ID] == stream_id]
+    if stream_id is None:
+        rows = memory.matching(selection, memory.base + 1, memory.state.position, MAX_VERSION, backward=False)
+    else:
+        rows = memory.matching_in_stream(selection, stream_id)
     if scope.patterns:
         names = {row[STREAM_ID] for row in rows}
         allowed = {name for pattern in scope.patterns for name in filter_by_wildcard(names, pattern)}

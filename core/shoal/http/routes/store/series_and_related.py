@@ -1,26 +1,51 @@
-"""Routes that read a numeric field as a time series, and that find events by an id in their metadata."""
+"""Routes that read a field as a time series, read the latest values of streams, and find related events."""
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+import asyncio
+import csv
+import io
+from typing import Annotated, Any, Final, Literal
+from urllib.parse import quote
 
 import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from shoal.base.text import escape_formulas
 from shoal.errors import InvalidRequest
 from shoal.http.formats import responses
+from shoal.http.protocol import pacing
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Until, with_plus
+from shoal.http.protocol.negotiation import CSV, PLAIN
+from shoal.http.protocol.params import (
+    WITHOUT_DEFAULT,
+    PageLimit,
+    Position,
+    ReadQuery,
+    Since,
+    Text,
+    Until,
+    with_plus,
+)
 from shoal.http.protocol.routing import Response, Route
+from shoal.model.encoding.names import check_text
 from shoal.model.machine.payload import check_event_type, check_stream_id
-from shoal.model.reads.series import Fields, SeriesQuery, field_path
-from shoal.model.time.timestamps import parse_timestamp
+from shoal.model.reads.latest import LatestStream, StreamSearch
+from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
+from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.common.ports import Relation, Scope
 from shoal.types import MAX_VERSION, Direction, Limits, timestamp
 
 MAX_POINTS: Final = 500
+RESPONSE_POINTS: Final = 50_000
+"""The most intervals in one response, for all of its streams together."""
+SEARCHED_STREAMS: Final = 1_000
+"""The most streams that one request examines."""
+MAX_LATEST: Final = 200
+LATEST_AT_ONCE: Final = 25
 
+Pattern = Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
 Field = Annotated[
     Text,
     Meta(description="A path into `data` with dots between keys, or a JSON pointer if it begins with `/`."),
@@ -32,49 +57,100 @@ PointLimit = Annotated[
 
 
 class SeriesRead(ReadQuery, frozen=True, kw_only=True):
-    """Groups the numbers in `field` into time intervals. At least one of `type` and `stream` is required.
+    """Groups the values in `field` into time intervals. One of `type`, `stream` and `stream_pattern` is required.
 
-    `true` and `false` are read as 1 and 0, and a string that contains a decimal number is read as that number. `from`
-    and `until` default to the times of the first and the last event. For events that summarise several values,
-    `min_field` and `max_field` name the fields with the minimum and the maximum.
+    `true` and `false` are read as 1 and 0, and a string that contains a decimal number is read as that number. With
+    `states`, booleans and short strings are read as text instead. `from` and `until` default to the times of the first
+    and the last event. For events that summarise several values, `min_field` and `max_field` name the fields with the
+    minimum and the maximum. `previous` asks for the last value before `from`.
+
+    With `stream_pattern`, the response has a series for each of up to `limit` streams, beginning after the id `after`.
+    `format=csv` is the same as `Accept: text/csv`.
     """
 
     field: Field
     type: Text | None = None
     stream: Text | None = None
+    stream_pattern: Pattern | None = None
     since: Since | None = msgspec.field(default=None, name="from")
     until: Until | None = None
     points: PointLimit = 200
     min_field: Field | None = None
     max_field: Field | None = None
+    states: bool = False
+    previous: bool = False
+    after: Text | None = None
+    limit: Annotated[PageLimit, Meta(extra_json_schema={WITHOUT_DEFAULT: True})] | None = None
+    format: Literal["csv"] | None = None
 
 
-class SeriesPoint(msgspec.Struct, frozen=True):
-    """The minimum, maximum and last value of the `count` events in one interval.
+class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
+    """The minimum, maximum, mean and last value of the `count` events in one interval.
 
-    `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970.
+    `time` is the start of the interval, and `epoch_us` is the same time in microseconds since 1970. `last_epoch_us` is
+    the time of the last value. States are compared as text, and have no mean.
     """
 
     time: str
     epoch_us: int
-    min: float
-    max: float
-    last: float
+    min: float | str
+    max: float | str
+    last: float | str
     count: int
+    last_epoch_us: int
+    mean: float | UnsetType = UNSET
 
 
-class SeriesPoints(msgspec.Struct, frozen=True):
-    """The intervals that have values. If `sampled` is true, there were too many events, and only a sample was read.
+class PreviousValue(msgspec.Struct, frozen=True):
+    """The last value before the requested range, and its time."""
 
-    Two more fields appear if no event in the range has a number in the requested field. `events_without_value` is the
+    time: str
+    epoch_us: int
+    value: float | str
+
+
+class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
+    """The intervals that have values. If `sampled` is true, only a sample of the events was read.
+
+    With `stream_pattern`, `series` replaces `points`. It has an item with `stream_id` and `points` for each stream that
+    has values, and all items have the same intervals. `next` is then the `after` of the next page, or null.
+
+    Two more fields appear if no event in the range has a value in the requested field. `events_without_value` is the
     number of events in the range. `numeric_fields` suggests alternatives, taken from the last event.
     """
 
-    points: list[SeriesPoint]
+    stream_id: str | UnsetType = UNSET
+    points: list[SeriesPoint] | UnsetType = UNSET
+    series: list[SeriesPoints] | UnsetType = UNSET
     interval_us: int
     sampled: bool
+    previous: PreviousValue | UnsetType = UNSET
+    next: str | UnsetType | None = UNSET
     events_without_value: int | UnsetType = UNSET
     numeric_fields: tuple[str, ...] | UnsetType = UNSET
+
+
+class LatestRead(ReadQuery, frozen=True, kw_only=True):
+    """Returns the streams that meet all given conditions, in the order of their ids, beginning after the id `after`.
+
+    `search` is a part of the id, in upper or lower case. `with_values` leaves out the streams that have no fields.
+    """
+
+    stream: Text | None = None
+    stream_pattern: Pattern | None = None
+    prefix: Text | None = None
+    exclude_prefix: Text | None = None
+    search: Text | None = None
+    with_values: bool = False
+    after: Text | None = None
+    limit: PageLimit | None = None
+
+
+class LatestStreams(msgspec.Struct, frozen=True):
+    """A page of streams. `next` is the `after` of the next page. A page may be empty although more follow."""
+
+    streams: list[LatestStream]
+    next: str | None
 
 
 class RelatedRead(ReadQuery, frozen=True, kw_only=True):
@@ -91,36 +167,199 @@ class RelatedRead(ReadQuery, frozen=True, kw_only=True):
 
 
 async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
-    """Respond with a numeric field over time."""
+    """Respond with a field over time."""
     checked = _checked(query, call.context.limits)
     if query.stream is not None:
         call.access.check(query.stream)
-    scope = Scope(call.access.patterns, call.access.names_system(query.stream))
-    found = await call.store.scans.series(checked, scope)
-    points = [
-        SeriesPoint(timestamp(start_us), start_us, each.minimum, each.maximum, each.last.number, each.events)
-        for start_us, each in found.points.items()
-    ]
-    missing = (found.events_without_value, found.numeric_fields) if found.events_without_value else ()
-    return call.respond_with_data(SeriesPoints(points, found.interval_us, found.sampled, *missing))
+    scope = Scope(call.access.patterns, call.access.names_system(query.stream or query.stream_pattern))
+    in_csv = call.media == CSV or query.format == "csv"
+    if query.stream_pattern is None:
+        one = await _series(call, checked, scope, previous=query.previous)
+        return await _csv(call, [one], query.stream, {}) if in_csv else call.respond_with_data(one)
+    page = await _series_of_streams(call, query, checked, scope)
+    headers = {"Link": _next_link(call, page.next)} if page.next else {}
+    if not in_csv:
+        return call.respond_with_data(page, headers=headers)
+    if page.next and query.limit is None:
+        # A file cannot say that it is incomplete.
+        raise InvalidRequest(
+            "the pattern matches too many streams for one file: narrow it, ask for fewer `points`, "
+            "or set `limit` and follow the header `Link`",
+            pointer="stream_pattern",
+        )
+    return await _csv(call, page.series or [], None, headers)
+
+
+async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: bool) -> SeriesPoints:
+    found = await call.store.scans.series(query, scope)
+    before = await call.store.scans.preceding(query, scope) if previous else Series({}, 1, sampled=False)
+    last = max((each.last for each in before.points.values()), default=None)
+    return SeriesPoints(
+        points=[_point(start_us, each) for start_us, each in found.points.items()],
+        interval_us=found.interval_us,
+        sampled=found.sampled or before.sampled,
+        previous=UNSET
+        if last is None
+        else PreviousValue(timestamp(last.clock_us), last.clock_us, last.number),
+        events_without_value=found.events_without_value or UNSET,
+        numeric_fields=found.numeric_fields if found.events_without_value else UNSET,
+    )
+
+
+def _point(start_us: int, summary: Summary) -> SeriesPoint:
+    low, high, last, mean = summary.minimum, summary.maximum, summary.last, summary.mean
+    return SeriesPoint(
+        timestamp(start_us),
+        start_us,
+        low,
+        high,
+        last.number,
+        summary.events,
+        last.clock_us,
+        UNSET if mean is None else mean,
+    )
+
+
+async def _series_of_streams(call: Call, asked: SeriesRead, query: SeriesQuery, scope: Scope) -> SeriesPoints:
+    """Return a page with a series for each stream that matches the pattern and has values."""
+    search = StreamSearch(pattern=asked.stream_pattern, after=asked.after)
+    names = await call.store.scans.stream_ids(search, scope, SEARCHED_STREAMS + 1)
+    following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
+    queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
+    limit = min(asked.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
+    # The range must also cover the first stream of the next page, or that page would not be noticed.
+    span = await _shared_span(call, query, queries, scope, limit + 1)
+    previous = asked.previous and query.since_us is not None
+    found: list[SeriesPoints] = []
+    sampled = False
+    for each in queries:
+        one = await _series(call, each._replace(**span._asdict()), scope, previous=previous)
+        if one.points or one.previous:
+            if len(found) == limit:
+                following = found[-1].stream_id or None
+                break
+            found.append(msgspec.structs.replace(one, stream_id=each.stream_id))
+        sampled |= one.sampled
+    interval_us = Intervals(span, query.points).length_us
+    return SeriesPoints(series=found, interval_us=interval_us, sampled=sampled, next=following)
+
+
+async def _shared_span(
+    call: Call, query: SeriesQuery, queries: list[SeriesQuery], scope: Scope, limit: int
+) -> Span:
+    """Return the requested range. A missing bound is taken from the first `limit` of `queries` that have values."""
+    times = [time for time in (query.since_us, query.until_us) if time is not None]
+    for each in queries if len(times) < 2 else ():
+        for start_us, summary in (
+            await call.store.scans.series(each._replace(points=1), scope)
+        ).points.items():
+            times += (start_us, summary.last.clock_us)
+            limit -= 1
+        if not limit:
+            break
+    return query.span(Span(min(times, default=0), max(times, default=0)))
+
+
+def _next_link(call: Call, after: str) -> str:
+    path, _, query = call.request.raw_path.partition("?")
+    kept = [part for part in query.split("&") if part and not part.startswith("after=")]
+    query = quote(
+        "&".join([*kept, f"after={quote(after, safe='')}"]), safe="&=%+:*/", errors="surrogateescape"
+    )
+    return f'<{path}?{query}>; rel="next"'
+
+
+async def _csv(
+    call: Call, found: list[SeriesPoints], stream_id: str | None, headers: dict[str, str]
+) -> web.StreamResponse:
+    """Respond with a row for each stream and interval. `stream_id` is used for a series that has none."""
+    text = io.StringIO()
+    table = csv.writer(text)
+    table.writerow(("stream_id", "time", "min", "max", "mean", "last", "count", "sampled"))
+    for one in found:
+        name, sampled = escape_formulas(one.stream_id or stream_id or ""), str(one.sampled).lower()
+        for point in one.points or ():
+            values = (point.min, point.max, "" if point.mean is UNSET else point.mean, point.last)
+            cells = (escape_formulas(each) if isinstance(each, str) else each for each in values)
+            table.writerow((name, point.time, *cells, point.count, sampled))
+        await asyncio.sleep(0)  # a large table must not block other requests
+    described = call.context.reply_headers(call.store) | {"Content-Type": f"{CSV}; charset=utf-8"} | headers
+    body = text.getvalue().encode()
+    return (
+        pacing.Paced(body, described)
+        if len(body) > pacing.LARGE_BYTES
+        else web.Response(body=body, headers=described)
+    )
 
 
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     """Validate the query and convert it to the store's type. Raises InvalidRequest."""
-    if query.type is None and query.stream is None:
-        raise InvalidRequest("specify which events to read: add type=..., stream=... or both", pointer="type")
+    if query.type is None and query.stream is None and query.stream_pattern is None:
+        raise InvalidRequest(
+            "specify which events to read: add type=..., stream=... or stream_pattern=...", pointer="type"
+        )
     if query.type is not None:
         check_event_type(query.type, limits, "type")
     if query.stream is not None:
         check_stream_id(query.stream, limits, "stream")
+    if query.stream_pattern is not None:
+        check_text(query.stream_pattern, limits.stream_id_bytes, "stream_pattern")
+        if query.stream is not None:
+            raise InvalidRequest("give either `stream` or `stream_pattern`", pointer="stream_pattern")
+    elif query.after is not None or query.limit is not None:
+        name = "limit" if query.after is None else "after"
+        raise InvalidRequest(
+            f"`{name}` selects among the streams of a pattern: add stream_pattern=...", pointer=name
+        )
+    if query.after is not None:
+        check_text(query.after, limits.stream_id_bytes, "after")
+    if query.states and (query.min_field or query.max_field):
+        raise InvalidRequest(
+            "states are not summarised: leave out `min_field` and `max_field`", pointer="states"
+        )
     fields = Fields(
         field_path(query.field, "field"),
         None if query.min_field is None else field_path(query.min_field, "min_field"),
         None if query.max_field is None else field_path(query.max_field, "max_field"),
+        query.states,
     )
     since_us = None if query.since is None else parse_timestamp(with_plus(query.since), "from")
     until_us = None if query.until is None else parse_timestamp(with_plus(query.until), "until")
     return SeriesQuery(query.type, query.stream, fields, since_us, until_us, min(query.points, MAX_POINTS))
+
+
+async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
+    """Respond with a page of streams, each with the time of its latest event and its latest values."""
+    texts = {
+        name: getattr(query, name)
+        for name in ("stream", "stream_pattern", "prefix", "exclude_prefix", "search", "after")
+    }
+    for name, text in texts.items():
+        if text is not None:
+            check_text(text, call.context.limits.stream_id_bytes, name)
+    if query.stream is not None:
+        call.access.check(query.stream)
+    scope = Scope(
+        call.access.patterns, call.access.names_system(query.stream or query.stream_pattern or query.prefix)
+    )
+    limit = min(call.page_limit(query.limit), MAX_LATEST)
+    searched = SEARCHED_STREAMS if query.with_values else limit
+    names = await call.store.scans.stream_ids(StreamSearch(*texts.values()), scope, searched + 1)
+    found: list[LatestStream] = []
+    done = 0
+    while len(found) < limit and done < min(searched, len(names)):
+        some = names[done : min(done + LATEST_AT_ONCE, searched)]
+        found += (
+            each
+            for each in await call.store.scans.latest(some, scope)
+            if each.fields or not query.with_values
+        )
+        done += len(some)
+    following = (
+        found[limit - 1].stream_id if len(found) > limit else names[done - 1] if done < len(names) else None
+    )
+    headers = {} if following is None else {"Link": _next_link(call, following)}
+    return call.respond_with_data(LatestStreams(found[:limit], following), headers=headers)
 
 
 async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
@@ -145,8 +384,17 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
         series,
         SeriesRead,
         "read",
-        "Read a numeric field over time, as minimum, maximum and last value of each interval",
-        {200: Response("The intervals that have values", SeriesPoints)},
+        "Read a field over time, as minimum, maximum, mean and last value of each interval",
+        {200: Response("One series, or one for each stream", SeriesPoints, (*PLAIN, CSV), ("Link",))},
+    ),
+    Route(
+        "GET",
+        "/latest",
+        latest,
+        LatestRead,
+        "read",
+        "List streams with their latest values",
+        {200: Response("A page of streams", LatestStreams, headers=("Link",))},
     ),
     Route(
         "GET",

@@ -1,0 +1,118 @@
+"""Finds the fields of a stream that are worth a chart, with their latest values, from the stream's recent events."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import islice, pairwise
+from statistics import median_low
+from typing import Any, Final, Literal, NamedTuple
+
+import msgspec
+
+from shoal.errors import InvalidRequest
+from shoal.model.reads.series import FieldPath, field_name, field_path, is_index, leaves, number_in, state_in
+
+MAX_FIELDS: Final = 24
+LEAVES: Final = 256
+"""How many fields of each event are examined."""
+
+_DAY_US: Final = 86_400_000_000
+_STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
+_ID_OR_TIME: Final = re.compile(r"\d\d")
+
+
+class StreamSearch(NamedTuple):
+    """Selects streams by their ids. All conditions must hold. `text` is a part of the id, in either case."""
+
+    stream_id: str | None = None
+    pattern: str | None = None
+    prefix: str | None = None
+    exclude_prefix: str | None = None
+    text: str | None = None
+    after: str | None = None
+
+
+class LatestField(msgspec.Struct, frozen=True):
+    """The latest value of a field in the events of one type, and the time of that value.
+
+    `interval_us` is the median time between the field's recent values, or null if that is not known. `regular` means
+    that the values come at a steady pace. Otherwise the sender probably reports only changes.
+    """
+
+    field: str
+    type: str
+    kind: Literal["number", "boolean", "text"]
+    value: float | bool | str
+    epoch_us: int
+    interval_us: int | None
+    regular: bool
+
+
+class LatestStream(msgspec.Struct, frozen=True):
+    """A stream with its latest values.
+
+    `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` when its first event did.
+    """
+
+    stream_id: str
+    version: int
+    time: str
+    epoch_us: int
+    first_epoch_us: int
+    fields: list[LatestField]
+
+
+def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:
+    """Return the fields with numbers or states. `events` has the time, type and data of each event, newest first."""
+    values: dict[tuple[str, FieldPath], list[tuple[int, Any]]] = defaultdict(list)
+    for clock_us, event_type, data in events:
+        for steps, value in islice(leaves(data), LEAVES):
+            values[event_type, steps].append((clock_us, value))
+    # The items of a long array must not displace the other fields.
+    keys = sorted(values, key=lambda key: any(map(is_index, key[1])))
+    found = (_described(event_type, steps, values[event_type, steps]) for event_type, steps in keys)
+    return [*islice(filter(None, found), MAX_FIELDS)]
+
+
+def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]]) -> LatestField | None:
+    """Describe a field by its (time, value) pairs, newest first. Return None if a chart of it would be of no use."""
+    name = field_name(steps)
+    try:
+        field_path(name, "field")
+    except InvalidRequest:  # a series could not be asked for this field
+        return None
+    kind: Literal["number", "boolean", "text"]
+    numbers = [(at, number_in(value)) for at, value in values if not isinstance(value, bool)]
+    if kept := [(at, number) for at, number in numbers if number is not None]:
+        kind = "number"
+        if _is_own_time(*kept[0]):
+            return None
+    elif kept := [(at, value) for at, value in values if isinstance(value, bool)]:
+        kind = "boolean"
+    else:
+        kind, kept = "text", [(at, value) for at, value in values if state_in(value)]
+        if not _are_states([value for _, value in kept]):
+            return None
+    # Events less than a millisecond apart were sent together, so their distance says nothing about the pace.
+    distances = [later - earlier for (later, _), (earlier, _) in pairwise(kept) if later - earlier >= 1_000]
+    interval_us = median_low(distances) if distances else None
+    steady = sum(abs(each - interval_us) <= interval_us / 2 for each in distances) if interval_us else 0
+    # A state that differs in every event is reported on change, even if it changes at a steady pace.
+    repeats = kind == "number" or any(one == other for (_, one), (_, other) in pairwise(kept))
+    regular = repeats and steady >= max(2, len(distances) * 3 / 4)
+    return LatestField(name, event_type, kind, kept[0][1], kept[0][0], interval_us, regular)
+
+
+def _is_own_time(clock_us: int, number: float) -> bool:
+    """Whether a number is about the time of its event, in seconds, milliseconds, microseconds or nanoseconds."""
+    return number > 1e9 and any(abs(number * unit_us - clock_us) < _DAY_US for unit_us in (1e6, 1e3, 1, 1e-3))
+
+
+def _are_states(values: list[str]) -> bool:
+    """Whether texts look like states, rather than like ids, times, messages or a constant label such as a unit."""
+    if not values or any(map(_ID_OR_TIME.search, values)):
+        return False
+    distinct = len(set(values))
+    return values[0].lower() in _STATE_WORDS or 1 < distinct <= max(3, len(values) // 2)
