@@ -110,7 +110,12 @@ REQUESTS: dict[str, list[Request]] = {
         *(f"field={field}&type={name}" for field in ("n", "secret") for name in ("a", "b", "secret")),
         *("field=n&type=a&stream=kitchen-1", "field=n&stream=kitchen-1", "field=n&stream=secret"),
         f"field=n&type=a&from={SECONDS}",
+        "field=n&stream_pattern=*&limit=1",
+        "field=n&stream_pattern=s*",
+        "field=n&stream_pattern=*&format=csv",
+        "field=n&stream_pattern=*&previous=true&from=2200-01-01T00:00:00Z",
     ),
+    "GET /latest": each("", "limit=1", "with_values=true&after=h", "search=sec", "prefix=$", "stream=secret"),
     "GET /streams/{stream_id}": [
         *each("limit=2", "since=0&direction=backward&limit=2", f"since={SECONDS}"),
         Request(f"?since={SECONDS}", accept=LIVE),
@@ -266,7 +271,7 @@ def route_order(route: Route[Any]) -> int:
     Routes that read events come first, while some events are still in memory. Routes that remove or lease something
     come last.
     """
-    if route.path in ("/streams", "/events", "/query", "/series", "/related", "/export"):
+    if route.path in ("/streams", "/events", "/query", "/series", "/latest", "/related", "/export"):
         return 0
     if route.path.startswith(("/events/", "/correlations/")):
         return 0

@@ -27,7 +27,12 @@ READS = sorted(
         if issubclass(route.query, ReadQuery)
         and not {"subscriptions", "subscription-stats", "retention"} & {*route.path.split("/")}
         and route.path
-        not in {"/dashboard", "/series", "/related"}  # they need SQLite: see test_series_and_related.py
+        not in {
+            "/dashboard",
+            "/latest",
+            "/series",
+            "/related",
+        }  # they need SQLite: see test_series_and_related.py
         and not route.path.startswith(("/events/{event_id}/", "/correlations/"))  # these need SQLite too
     }
 )
