@@ -1,4 +1,4 @@
-"""Series and related events equal what a naive reader computes from all events, whether in memory or in SQLite."""
+"""Scans equal what a naive reader computes from all events, whether those are in memory or in SQLite."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ import cbor2
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
+from shoal.model.reads.latest import StreamSearch
 from shoal.model.reads.series import Fields, SeriesQuery, field_path, number_at
 from shoal.model.time.corrections import Correction
 from shoal.store.common.pages import following
@@ -26,7 +27,20 @@ from tests.support.fixtures.nodes import commit, opened, small
 
 NUMBERS = [0, -3, 7, 0.1 + 0.2, -1e300, 2**70, Decimal("1.25"), {"$sum": 4}, {"$sum": -0.5}]
 WRITTEN = [True, False, "5", " -21.5\n", "1e3", {"$sum": "1"}, {"$sum": True}]
-OTHERS = [None, "n/a", "21,5", [1], {}, 10**400, -(10**400), {"$sum": "x"}, {"$sum": 1, "x": 2}, '{"$sum":1}']
+TEXTS = ["", "é 😀\n", "x" * 32, "x" * 33, "é" * 32, "a\0b", "\\u0000"]
+OTHERS = [
+    *TEXTS,
+    None,
+    "n/a",
+    "21,5",
+    [1],
+    {},
+    10**400,
+    -(10**400),
+    {"$sum": "x"},
+    {"$sum": 1, "x": 2},
+    '{"$sum":1}',
+]
 STREAMS = ["a1", "a2", "b"]
 SCOPES = [Scope(), Scope(), Scope(("a*",)), Scope(("a1", "?"))]
 keys = st.sampled_from(["0", "", "$sum", "~1"]) | st.text("a.\"'\\/~[]$ é😀\n", max_size=4)
@@ -106,6 +120,33 @@ async def compare_series(store: Any, random: Random, key: str, scope: Scope, eve
     assert (points, found.sampled) == (naive_series(events, key, query), False)
 
 
+async def compare_states(store: Any, key: str, scope: Scope, events: list[Event]) -> None:
+    path = field_path("/" + key.replace("~", "~0").replace("/", "~1") + "/value", "field")
+    states = []
+    for event in sorted(events, key=lambda each: each.clock_us):
+        if event.event_type == "t" and not isinstance(event.data, bytes):
+            value = event.data[0 if isinstance(event.data, list) else key]["value"]
+            value = value["$sum"] if isinstance(value, dict) and set(value) == {"$sum"} else value
+            value = str(value).lower() if isinstance(value, bool) else value
+            if isinstance(value, str) and 0 < len(value) <= 32 and "\0" not in value:
+                states.append((event.clock_us, value))
+    texts = [text for _, text in states]
+    query = SeriesQuery("t", None, Fields(path, states=True), None, None, 1)
+    found = (await store.scans.series(query, scope)).points.values()
+    wanted = [(min(texts), max(texts), texts[-1], len(texts))] if texts else []
+    assert [(p.minimum, p.maximum, p.last.number, p.events) for p in found] == wanted
+    before = (await store.scans.preceding(query._replace(since_us=5), scope)).points.values()
+    assert [(p.last.clock_us, p.last.number) for p in before] == [each for each in states if each[0] < 5][-1:]
+
+
+async def compare_latest(store: Any, scope: Scope, events: list[Event]) -> None:
+    names = await store.scans.stream_ids(StreamSearch(), scope, 10)
+    assert names == sorted({event.stream_id for event in events})
+    for found in await store.scans.latest(names, scope):
+        own = [event for event in events if event.stream_id == found.stream_id]
+        assert (found.version, found.epoch_us) == (own[-1].version, max(event.clock_us for event in own))
+
+
 async def compare_related(store: Any, random: Random, scope: Scope, events: list[Event]) -> None:
     direction, limit = random.choice(["forward", "backward"]), random.choice([1, 3, 100])
     found, after = [], None
@@ -133,6 +174,8 @@ def test_scans_agree_with_reading_every_event(random: Random, key: str) -> None:
                 patterns = scope.patterns or ("*",)
                 events = [e for e in everything if any(fnmatchcase(e.stream_id, each) for each in patterns)]
                 await compare_series(store, random, key, scope, events)
+                await compare_states(store, key, scope, events)
+                await compare_latest(store, scope, events)
                 await compare_related(store, random, scope, events)
 
     with tempfile.TemporaryDirectory(dir=scratch_root()) as folder:

@@ -151,7 +151,7 @@ async def test_a_sum_that_overflows_gives_no_mean(node: HttpNode) -> None:
     assert (point["max"], "mean" in point) == (1.7e308, False)
 
 
-@pytest.mark.parametrize(("query", "accept"), [("&format=csv", "*/*"), ("", "text/csv")])
+@pytest.mark.parametrize(("query", "accept"), [("&format=csv", "*/*"), ("", "text/csv; charset=utf-8")])
 async def test_csv_has_a_row_for_each_interval(node: HttpNode, query: str, accept: str) -> None:
     path = f"/v1/series?stream=air-1&field=c&points=1&until={at(0)}&from={at(-105)}{query}"
     reply = await node.call("GET", path, headers={"Accept": accept})
@@ -160,6 +160,15 @@ async def test_csv_has_a_row_for_each_interval(node: HttpNode, query: str, accep
         "stream_id,time,min,max,mean,last,count,sampled",
         "air-1,2023-11-14T20:28:20.000000Z,-1.0,0.0,-0.5,0.0,2,false",
     ]
+
+
+async def test_csv_of_several_streams_is_sorted_by_time(node: HttpNode) -> None:
+    reply = await node.call(
+        "GET", f"/v1/series?stream_pattern=air-*&field=c&format=csv&points=9&from={at(0)}"
+    )
+    rows = [(row["time"], row["stream_id"]) for row in csv.DictReader(io.StringIO(reply.body.decode()))]
+    assert rows == sorted(rows)
+    assert [name for _, name in rows][4:7] == ["air-1", "air-2", "air-1"]
 
 
 async def test_no_name_or_state_becomes_a_formula(node: HttpNode) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import csv
 import io
+from collections import defaultdict
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import quote
 
@@ -273,16 +274,21 @@ async def _csv(
     call: Call, found: list[SeriesPoints], stream_id: str | None, headers: dict[str, str]
 ) -> web.StreamResponse:
     """Respond with a row for each stream and interval. `stream_id` is used for a series that has none."""
-    text = io.StringIO()
-    table = csv.writer(text)
-    table.writerow(("stream_id", "time", "min", "max", "mean", "last", "count", "sampled"))
+    rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
         name, sampled = escape_formulas(one.stream_id or stream_id or ""), str(one.sampled).lower()
         for point in one.points or ():
-            values = (point.min, point.max, "" if point.mean is UNSET else point.mean, point.last)
+            values = (point.min, point.max, None if point.mean is UNSET else point.mean, point.last)
             cells = (escape_formulas(each) if isinstance(each, str) else each for each in values)
-            table.writerow((name, point.time, *cells, point.count, sampled))
+            rows[point.epoch_us].append((name, point.time, *cells, point.count, sampled))
         await asyncio.sleep(0)  # a large table must not block other requests
+    text = io.StringIO()
+    table = csv.writer(text)
+    table.writerow(("stream_id", "time", "min", "max", "mean", "last", "count", "sampled"))
+    # Grafana splits a table into one line for each stream only if the rows are sorted by time.
+    for start_us in sorted(rows):
+        table.writerows(rows.pop(start_us))
+        await asyncio.sleep(0)
     described = call.context.reply_headers(call.store) | {"Content-Type": f"{CSV}; charset=utf-8"} | headers
     body = text.getvalue().encode()
     return (
