@@ -87,7 +87,16 @@ class RunningAlarm:
         more = More(len(beyond), and_more(beyond)) if beyond else None
         error, warning = self._outbox.error, self._warning()
         return Alarm(
-            self.name, rule.condition, rule.for_ms, targets, describe(rule), firing, error, warning, more
+            self.name,
+            rule.condition,
+            rule.for_ms,
+            targets,
+            describe(rule),
+            firing,
+            error,
+            warning,
+            more,
+            past=self.state.past,
         )
 
     def _warning(self) -> str | None:
@@ -111,6 +120,7 @@ class RunningAlarm:
             state.position, state.pending, state.overflow = self._store.head, {}, 0
             for subject in self.state.firing:
                 state.record(self._notice("over", subject, "the condition of the alarm was changed"))
+            state.past = ()  # charts would show these incidents with the new condition's field
         return state
 
     async def test(self) -> AlarmTest:

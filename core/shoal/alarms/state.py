@@ -13,6 +13,9 @@ from shoal.alarms.rules import AlarmRule
 MAX_WAITING: Final = 200
 """The maximum number of undelivered notifications per alarm. Beyond that, the oldest are dropped."""
 
+MAX_PAST: Final = 100
+"""The maximum number of ended incidents that an alarm keeps. Beyond that, the oldest are dropped."""
+
 Status = Literal["firing", "over", "test"]
 
 
@@ -34,6 +37,14 @@ class Incident(msgspec.Struct, frozen=True):
     version: int | None
 
 
+class PastIncident(msgspec.Struct, frozen=True):
+    """A period in which an alarm fired for a stream, node or subscription. The times are in RFC 3339."""
+
+    subject: str
+    since: str
+    until: str
+
+
 class AlarmState(msgspec.Struct, omit_defaults=True):
     """The stored state of one alarm.
 
@@ -41,8 +52,9 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `waiting[i]`: how many of the newest notices in `outbox` have not been delivered to target i.
     - `pending`: when the condition began (microseconds since 1970), for each subject that is not firing yet.
     - `overflow`: how many subjects exceeded `MAX_FIRING`, as reported in the last notification.
+    - `past`: the latest incidents that have ended, oldest first.
 
-    `pending` and `overflow` are stored only at feature level 3 or higher.
+    `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
 
     rule: AlarmRule
@@ -52,13 +64,15 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     firing: dict[str, Incident] = {}
     pending: dict[str, int] = {}
     overflow: int = 0
+    past: tuple[PastIncident, ...] = ()
 
     def record(self, notice: Notice, version: int | None = None) -> None:
         """Record that a subject started or stopped firing, and queue the notice for every target."""
         if notice.state == "firing":
             self.firing[notice.subject] = Incident(notice.time, notice.message, version)
         else:
-            del self.firing[notice.subject]
+            ended = PastIncident(notice.subject, self.firing.pop(notice.subject).since, notice.time)
+            self.past = (*self.past, ended)[-MAX_PAST:]
         self.queue(notice)
 
     def queue(self, notice: Notice) -> None:
@@ -83,8 +97,13 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         # Compare URLs without their secrets, so that a target keeps its queue when its password changes.
         replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
         waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
-        return AlarmState(
-            rule, self.position, waiting, [*self.outbox], {**self.firing}, {**self.pending}, self.overflow
+        return replace(
+            self,
+            rule=rule,
+            waiting=waiting,
+            outbox=[*self.outbox],
+            firing={**self.firing},
+            pending={**self.pending},
         )
 
     def _trim(self) -> None:
@@ -95,7 +114,7 @@ def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
     """Encode an alarm as two JSON documents: its state with secrets hidden, and the full URLs of its targets."""
     public = replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
     if level_2:
-        public = replace(public, pending={}, overflow=0)
+        public = replace(public, pending={}, overflow=0, past=())
     return msgspec.json.encode(public), msgspec.json.encode(alarm.rule.notify)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from shoal.alarms.rules import AlarmCondition
-from shoal.alarms.state import Notice
+from shoal.alarms.state import Notice, PastIncident
 
 
 class Firing(msgspec.Struct, frozen=True):
@@ -29,7 +29,8 @@ class More(msgspec.Struct, frozen=True):
 class Alarm(msgspec.Struct, frozen=True):
     """An alarm. Secrets in `notify` are shown as `***`. `delivery_error` says why targets cannot be notified.
 
-    `warning` says why the alarm may fail to fire, for example because it has seen no value.
+    `warning` says why the alarm may fail to fire, for example because it has seen no value. `past` lists the
+    latest incidents that have ended, oldest first.
 
     Older clients refuse `equals` in a value condition and `types` in a silent condition. In a list of alarms,
     `condition` therefore omits these fields, and `full_condition` then contains the complete condition.
@@ -45,6 +46,7 @@ class Alarm(msgspec.Struct, frozen=True):
     warning: str | None = None
     more: More | None = None
     full_condition: AlarmCondition | None = None
+    past: tuple[PastIncident, ...] = ()
 
 
 class AlarmList(msgspec.Struct, frozen=True):

@@ -58,6 +58,7 @@ async def test_a_value_alarm_fires_and_ends_once_for_each_stream(node, hook):
         "warning": "has seen no value: no event matches yet",
         "more": None,
         "full_condition": None,
+        "past": [],
     }
     await measure(node, "oven", 30, "warm", {"$sum": 31})
     assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
@@ -69,7 +70,10 @@ async def test_a_value_alarm_fires_and_ends_once_for_each_stream(node, hook):
     assert await hook.next() == "[over] hot: celsius in oven is 20"
     await node.call("DELETE", "/v1/streams/kiln")
     assert await hook.next() == "[over] hot: kiln was deleted"
+    assert [each["subject"] for each in await shown(node, "hot", "past")] == ["oven", "kiln"]
     assert (await node.call("GET", "/v1/alarms")).headers["Shoal-Position"] == "7"
+    assert len((await set_alarm(node, "hot", HOT))["past"]) == 2
+    assert (await set_alarm(node, "hot", HOT | {"field": "volts"}))["past"] == []
 
 
 async def test_a_spike_among_many_events_is_not_missed(node, hook):
