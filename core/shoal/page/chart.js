@@ -1,174 +1,339 @@
-// A live chart of one or two series. The pointer and the arrow keys choose a point to read.
+// A live chart of lines or of bands of states. The pointer, a finger and the arrow keys choose a time to read.
 
+import { alarmsOf } from "./chart-alarms.js";
 import { h, patch } from "./dom.js";
 import { happenedMs } from "./fields.js";
-import { dateTime, day, duration, timeOfDay, visible } from "./format.js";
-import { bounds, paths, percent } from "./plot.js";
+import { count, dateTime, duration, visible } from "./format.js";
+import { onEvents } from "./live.js";
+import { bandShapes, box, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
+import { coalesced, repeat } from "./polling.js";
+import { RANGES } from "./ranges.js";
+import { clamp, formatValue, percent, timeTicks, valueTicks } from "./scales.js";
 import { Series } from "./series.js";
-import { boardNowMs } from "./status.js";
-import { hint, problem, row, stack, text } from "./widgets.js";
+import { boardNowMs, status } from "./status.js";
+import { address, badge, hint, problem, row, stack, text } from "./widgets.js";
 
 const CLOCK_SLACK_MS = 60_000;
-const OLD_MS = 15_000;
-const DAY_MS = 86_400_000;
+const RELOAD_MS = 300_000; // removals and corrected times do not arrive as live events
+const DRAG_PIXELS = 8;
+
+const iso = (ms) => new Date(ms).toISOString();
+const key = (style) => h("svg", { class: `key ${style}`, "aria-hidden": "true" }, path("", "M0,6H24"));
 
 export class Chart {
-  #values = h("div", { class: "row values" });
-  #yAxis = h("div", { class: "axis y", "aria-hidden": "true" });
-  #xAxis = h("div", { class: "axis x", "aria-hidden": "true" });
-  #caption = stack();
-  #chosenMs = null;
-  #untilMs = 0;
-  #loaded = false;
-  #plot = h("svg", {
-    role: "img",
-    tabindex: 0,
-    viewBox: "0 0 100 100",
-    preserveAspectRatio: "none",
-    onpointerdown: (event) => this.#point(event),
-    onpointermove: (event) => this.#point(event),
-    onpointerleave: () => this.#choose(null),
-    onblur: () => this.#choose(null),
-    onkeydown: (event) => this.#step(event),
-  });
-  error = null;
+	#values = h("div", { class: "row values" });
+	#yAxis = h("div", { class: "axis", "aria-hidden": "true" });
+	#shapes = h("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none" });
+	#cursor = this.#shapes.cloneNode();
+	#labels = h("g");
+	#tip = h("div", { class: "tip" });
+	#caption = stack();
+	#plot = h("svg", { role: "img", tabindex: 0 }, this.#shapes, this.#labels, this.#cursor);
+	#chosenMs = null;
+	#pressed = null;
+	#dueMs = 0;
+	#width = 0;
+	#view;
+	error = null;
 
-  /** `lines` are arguments for Series, `format` gives a value its unit, and the scale includes `floor`. */
-  constructor({ title, lines, format, floor = Infinity, control }, rangeMs) {
-    Object.assign(this, { title, format, floor, rangeMs, series: lines.map((line) => new Series(line)) });
-    const plot = h("div", { class: "plot" }, this.#yAxis, this.#plot, this.#xAxis);
-    this.element = h(
-      "section",
-      { class: "card chart" },
-      row(h("h2", {}, text(title)), control),
-      this.#values,
-      plot,
-      this.#caption,
-    );
-    this.draw();
-  }
+	/**
+	 * `lines` are arguments for Series, and the scale includes `floor`. `range` is a length in ms or `{from, until}`.
+	 * The large chart has `zoom`, which gets a dragged range, and `toggle`, which gets a label that was pressed.
+	 */
+	constructor({ title, lines, unit = "", floor = Infinity, control, small, zoom, toggle, hidden }, range) {
+		Object.assign(this, { title, floor, small, zoom, toggle, range, unit: visible(unit ?? "", 20) });
+		this.hidden = new Set(hidden);
+		this.lengthMs = range.until - range.from || range;
+		const long = this.lengthMs > RANGES.get("Hour");
+		this.series = lines.map((line) => new Series({ ...line, query: (long && line.coarse) || line.query }));
+		const [{ query, about, ...other }] = lines;
+		const plain = lines.length === 1 && !Object.keys(other).length;
+		this.href = address("chart", {
+			...(plain ? query : { lines: JSON.stringify(lines.map(({ about, ...line }) => line)) }),
+			title: small ? null : title,
+			unit,
+			range: [...RANGES].find(([, ms]) => ms === range)?.[0],
+		});
+		const heading = !zoom && row(h(small ? "h3" : "h2", {}, h("a", { href: this.href }, text(title))), control);
+		const plot = h("div", { class: "plot" }, this.#yAxis, this.#plot, this.#tip);
+		const name = small ? "chart small" : `card chart${zoom ? " large" : ""}`;
+		this.element = h(small ? "div" : "section", { class: name }, heading, this.#values, plot, this.#caption);
+		this.#listen();
+		this.draw();
+	}
 
-  async load() {
-    const now = boardNowMs();
-    try {
-      for (const series of this.series) await series.load(now - this.rangeMs, now + CLOCK_SLACK_MS);
-      this.error = null;
-    } catch (error) {
-      this.error = error;
-    }
-    this.#loaded = true;
-    this.draw();
-  }
+	async load() {
+		const now = boardNowMs();
+		const { from = now - this.range, until = now + Math.min(CLOCK_SLACK_MS, this.range / 10) } = this.range;
+		const range = this.range === Infinity ? {} : { from: iso(from), until: iso(until) };
+		try {
+			for (const series of this.series) await series.load(range, this.zoom ? 500 : this.small ? 120 : 240);
+			this.error = null;
+		} catch (error) {
+			this.error = error;
+		}
+		this.#dueMs = Date.now() + (this.sampled || this.error?.temporary ? boardNowMs() - now : RELOAD_MS);
+		this.draw();
+	}
 
-  /** Whether the chart lacks values, and has to be loaded again. */
-  get stale() {
-    return !this.#loaded || this.error !== null || this.series.some((series) => series.stale);
-  }
+	get sampled() {
+		return this.series.some(({ response }) => response.sampled);
+	}
 
-  add({ events, gap }) {
-    for (const series of this.series) {
-      series.stale ||= gap;
-      for (const event of events) if (happenedMs(event) <= boardNowMs() + CLOCK_SLACK_MS) series.add(event);
-    }
-    this.draw();
-  }
+	/** Whether the chart has to be loaded again. */
+	get stale() {
+		return Date.now() >= this.#dueMs || this.series.some((series) => series.stale);
+	}
 
-  draw() {
-    // The leader's clock gives events their time, and may be a little ahead of this node's.
-    const now = boardNowMs();
-    const until = Math.max(now, ...this.series.map((series) => series.points.at(-1)?.ms ?? now));
-    this.#untilMs = until;
-    const from = until - this.rangeMs;
-    for (const series of this.series) series.dropBefore(from);
-    const points = this.series.flatMap((series) => series.points);
-    const [min, max] = points.length
-      ? [Math.min(...points.map((each) => each.min)), Math.max(...points.map((each) => each.max))]
-      : [0, 0];
-    const [low, high] = bounds(Math.min(this.floor, min), max);
-    const summary = points.length ? `Lowest ${this.format(min)}, highest ${this.format(max)}` : this.#whyEmpty();
-    const tick = (ms) => (this.rangeMs > DAY_MS ? day : timeOfDay)(new Date(ms));
-    this.#drawLines(
-      (ms) => percent(ms, from, until),
-      (value) => percent(value, high, low),
-    );
-    this.#plot.setAttribute("aria-label", `${visible(this.title, 80)}. ${summary}. The arrow keys read single values.`);
-    patch(
-      this.#yAxis,
-      points.length > 0 && [high, (low + high) / 2, low].map((value) => h("span", {}, this.format(value))),
-    );
-    patch(
-      this.#xAxis,
-      [from, (from + until) / 2, until].map((ms) => h("span", {}, tick(ms))),
-    );
-    patch(
-      this.#values,
-      this.series.map((series, index) => this.#value(series, index)),
-    );
-    patch(this.#caption, this.#describe(summary));
-  }
+	add({ events, gap }) {
+		const { from = -Infinity, until = boardNowMs() + CLOCK_SLACK_MS } = this.range;
+		let changed = false;
+		for (const series of this.series) {
+			series.stale ||= gap;
+			for (const event of events)
+				if (happenedMs(event) >= from && happenedMs(event) <= until) changed = series.add(event) || changed;
+		}
+		if (changed) this.draw();
+	}
 
-  #whyEmpty() {
-    const series = this.series.find(({ otherFields }) => otherFields);
-    if (!series) return "No values in this time. Try a longer range";
-    const others = series.otherFields.map((name) => visible(name, 40)).join(", ");
-    const found = `There are events, but none has a number in the field ${visible(series.query.field, 80)}`;
-    return others ? `${found}. The last one has numbers in ${others}` : found;
-  }
+	draw() {
+		const all = this.series.flatMap((series) => series.lines);
+		const lines = all.filter((line) => !this.hidden.has(line.label));
+		// The leader's clock gives events their time, and may be a little ahead of this node's.
+		const now = Math.max(boardNowMs(), ...all.map(({ points }) => points.at(-1)?.ms ?? 0));
+		const first = Math.min(now - 60_000, ...all.map(({ points }) => points[0]?.start ?? now));
+		const { from = this.range === Infinity ? first : now - this.range, until = now } = this.range;
+		const end = Math.min(now, until);
+		Object.assign(this, { from, until });
+		for (const { points } of all) while (points[1]?.ms < from) points.shift();
+		const points = lines.flatMap((line) => line.points.filter(({ ms }) => ms + line.silentMs >= from));
+		const values = points.flatMap(({ min, max, last }) => [min, max, last]);
+		const states = typeof values[0] === "string" ? [...new Set(values)].sort() : null;
+		const alarms = alarmsOf(this.series);
+		const firings = alarms.firings.filter((each) => each.until >= from && each.from <= until);
+		const x = (ms) => percent(ms, from, until);
+		const style = (line) => (states ? "" : lineStyle(all.indexOf(line)));
+		this.#view = { lines, end, x, style, firings };
 
-  #drawLines(x, y) {
-    const shapes = ({ points }) =>
-      Object.entries(paths(points, x, y)).map(([name, d]) => h("path", { class: name, d }));
-    patch(
-      this.#plot,
-      h("path", { class: "grid", d: "M0,0H100M0,50H100M0,100H100" }),
-      this.series.map((series, index) => h("g", { class: `series-${index}` }, shapes(series))),
-      this.#chosenMs !== null && h("path", { d: `M${x(this.#chosenMs)},0V100` }),
-    );
-  }
+		let [shapes, labels, ticks, summary] = [[], [], [], this.#whyEmpty()];
+		if (states) {
+			[shapes, labels] = bandShapes(lines, states, end, x, this.#width);
+			summary = `States: ${visible(states.join(", "), 200)}`;
+		} else if (values.length) [shapes, labels, ticks, summary] = this.#numbers(values, alarms.limits);
+		const times = timeTicks(from, until, Math.max(3, this.#width / 80));
+		patch(
+			this.#shapes,
+			path("grid", `M0,100H100${times.map(([ms]) => `M${x(ms)},0V100`).join("")}`),
+			shapes,
+			firings.map((each) => path("firing", box(x(each.from), x(Math.min(each.until, end)), 0, 100))),
+		);
+		const fits = ([ms]) => (Math.min(x(ms), 100 - x(ms)) * this.#width) / 100 > 14;
+		patch(
+			this.#labels,
+			labels,
+			times.filter(fits).map(([ms, name]) => label("time", x(ms), 100, name)),
+		);
+		patch(
+			this.#yAxis,
+			ticks.map((tick) => h("span", {}, tick)),
+		);
+		if (states) this.element.style.setProperty("--bands", lines.length);
+		this.element.classList.toggle("states", Boolean(states));
+		this.#plot.ariaLabel = `${visible(this.title, 80)}. ${summary}. The arrow keys read single values.`;
+		patch(
+			this.#values,
+			all.map((line) => this.#latest(line)),
+		);
+		const legend = states?.slice(0, 12).map((each) => h("span", {}, key(stateStyle(each, states)), text(each)));
+		patch(this.#caption, this.#describe(values.length > 0, legend || `${summary}.`));
+		this.#drawCursor();
+	}
 
-  #value(series, index) {
-    const point = this.#shownPoint(series);
-    const key =
-      series.label && h("small", { class: `series-${index}` }, h("span", { class: "key" }), `${series.label} `);
-    const ageMs = point && this.#chosenMs === null ? this.#untilMs - point.ms : 0;
-    const age = ageMs > Math.max(OLD_MS, this.rangeMs / 50) && h("small", {}, ` ${duration(ageMs / 1000)} ago`);
-    return h("span", {}, key, h("strong", {}, point ? this.format(point.last) : "–"), age);
-  }
+	/** The shapes, labels, ticks and summary of a chart of numbers. */
+	#numbers(values, limits) {
+		const { lines, end, x, style } = this.#view;
+		const [min, max] = [Math.min, Math.max].map((pick) => values.reduce((a, b) => pick(a, b)));
+		// A distant limit would flatten the line, so it is only named at the edge.
+		const reach = Math.max(4 * (max - min), Math.abs(max));
+		const near = limits.map(({ value }) => value).filter((value) => value >= min - reach && value <= max + reach);
+		const parts = this.zoom ? 7 : this.small ? 2 : 3;
+		const { step, ticks } = valueTicks(Math.min(this.floor, min, ...near), Math.max(max, ...near), parts);
+		const y = (value) => percent(value, ticks.at(-1), ticks[0]);
+		Object.assign(this.#view, { y, step: step / 10 });
+		const shapes = [
+			path("grid", ticks.map((tick) => `M0,${y(tick)}H100`).join("")),
+			lines.map((line) => h("g", { class: style(line) }, lineShapes(line, end, x, y))),
+			near.map((value) => path("limit", `M0,${y(value)}H100`)),
+		];
+		const labels = limits.map(({ name, side, value }) =>
+			label(
+				`limit${y(value) < 15 ? " under" : ""}`,
+				1,
+				y(value),
+				`${visible(name, 20)}: ${side} ${this.#format(value)}`,
+			),
+		);
+		const axis = ticks.map((tick) => formatValue(tick, this.unit === "B/s" ? this.unit : "", step)).reverse();
+		return [shapes, labels, axis, `Lowest ${this.#format(min)}, highest ${this.#format(max)}`];
+	}
 
-  #describe(summary) {
-    if (this.error) return problem(this.error);
-    if (!this.#loaded) return hint("Loading…");
-    const point = this.#chosenMs !== null && this.#shownPoint(this.series[0]);
-    if (point)
-      return hint(
-        `${dateTime(new Date(point.ms))}: `,
-        [...new Set([point.min, point.max].map(this.format))].join(" to "),
-      );
-    return hint(
-      `${summary}.`,
-      this.series.some((series) => series.sampled) && " This is a sample, so short peaks may be missing.",
-    );
-  }
+	#format(value) {
+		return visible(formatValue(value, this.unit, this.#view.step), 60);
+	}
 
-  #shownPoint({ points }, ms = this.#chosenMs) {
-    if (ms === null) return points.at(-1);
-    return points.reduce((best, point) => (Math.abs(point.ms - ms) < Math.abs(best.ms - ms) ? point : best), points[0]);
-  }
+	#whyEmpty() {
+		const series = this.series.find(({ response }) => response.numeric_fields);
+		if (!series) return "No values in this time. Try a longer range";
+		const others = series.response.numeric_fields.map((name) => visible(name, 40)).join(", ");
+		const found = `There are events, but none has a number in the field ${visible(series.query.field, 80)}`;
+		return others ? `${found}. The last one has numbers in ${others}` : found;
+	}
 
-  #point({ clientX }) {
-    const { right, width } = this.#plot.getBoundingClientRect();
-    this.#choose(this.#shownPoint(this.series[0], this.#untilMs - ((right - clientX) / width) * this.rangeMs));
-  }
+	/** A line's entry in the legend. */
+	#latest(line) {
+		const { end, style } = this.#view;
+		const point = line.points.at(-1);
+		const ageMs = this.range.until ? 0 : end - point?.ms;
+		const content = [
+			line.label && h("small", {}, style(line) && key(style(line)), text(line.label, 40), " "),
+			h("strong", {}, h("bdi", {}, point ? this.#format(point.last) : "–")),
+			ageMs > 15_000 && h("small", {}, ` ${duration(ageMs / 1000)} ago `),
+			ageMs > Math.max(60_000, line.silentMs) && badge(false, "silent"),
+		];
+		if (!this.toggle || !line.label) return h("span", {}, content);
+		const pressed = String(!this.hidden.has(line.label));
+		return h("button", { type: "button", "aria-pressed": pressed, onclick: () => this.toggle(line.label) }, content);
+	}
 
-  #step({ key }) {
-    const step = { ArrowLeft: -1, ArrowRight: 1 }[key];
-    const [series] = this.series;
-    if (step) this.#choose(series.points[series.points.indexOf(this.#shownPoint(series)) + step]);
-  }
+	#describe(hasValues, summary) {
+		if (this.error) return problem(this.error);
+		if (!this.#dueMs) return hint("Loading…");
+		const { firings } = this.#view;
+		const notes = [
+			(!this.small || !hasValues) && h("span", {}, summary),
+			firings.length > 0 && h("span", {}, key("firing"), `Alarms fired ${count(firings.length, "time")}.`),
+			this.sampled && " This is a sample, so short peaks may be missing. The exact values follow.",
+			this.series.some(({ response }) => response.next) && " More streams match. Narrow the pattern to see them.",
+		];
+		return notes.some(Boolean) && hint(notes);
+	}
 
-  #choose(point) {
-    this.#chosenMs = point?.ms ?? null;
-    this.#caption.ariaLive = point ? "polite" : "off";
-    this.draw();
-  }
+	#drawCursor() {
+		const { lines, x, y, style, firings } = this.#view;
+		const ms = this.#chosenMs;
+		const read = lines.flatMap((line) => {
+			const point = ms !== null && line.points.findLast(({ start }) => start <= ms);
+			return point && ms - point.ms <= line.silentMs ? [{ line, ...point }] : [];
+		});
+		const dot = ({ line, ms: at, mean, last }) =>
+			path(`dots ${style(line)}`, line.held ? `M${x(ms)},${y(last)}h0.01` : `M${x(at)},${y(mean)}h0.01`);
+		const { from, to } = this.#pressed ?? {};
+		patch(
+			this.#cursor,
+			this.zoom && to && path("band", box(x(from), x(to), 0, 100)),
+			ms !== null && [path("", `M${x(ms)},0V100`), y && read.map(dot)],
+		);
+		const value = ({ line, min, max, mean }) =>
+			h(
+				"div",
+				{},
+				line.label && [style(line) && key(style(line)), text(line.label, 30), " "],
+				h("b", {}, this.#format(mean)),
+				min !== max && ` (${this.#format(min)} ${y ? "to" : "and"} ${this.#format(max)})`,
+			);
+		const slack = (this.until - this.from) / 100;
+		const fired = firings.filter((each) => each.from - slack <= ms && ms <= each.until + slack).map(({ name }) => name);
+		const alarms = [...new Set(fired)].map((name) => h("div", {}, key("firing"), "Alarm ", text(name)));
+		patch(
+			this.#tip,
+			ms !== null && [`${dateTime(new Date(ms))}: `, read.length ? read.map(value) : "no value", alarms],
+		);
+		this.#tip.classList.toggle("left", x(ms) > 50);
+	}
+
+	#listen() {
+		const plot = this.#plot;
+		const times = () =>
+			[...new Set(this.#view.lines.flatMap(({ points }) => points.map(({ ms }) => Math.max(ms, this.from))))].sort(
+				(a, b) => a - b,
+			);
+		const choose = (ms = null, announced = false) => {
+			this.#chosenMs = ms;
+			this.#tip.ariaLive = announced ? "polite" : "off";
+			this.#drawCursor();
+		};
+		const timeAt = ({ clientX }) => {
+			const { left, width } = plot.getBoundingClientRect();
+			return this.from + clamp((clientX - left) / width, 0, 1) * (this.until - this.from);
+		};
+		plot.onpointermove = (event) => {
+			const ms = timeAt(event);
+			if (Math.abs(event.clientX - this.#pressed?.clientX) > DRAG_PIXELS) this.#pressed.to = ms;
+			const nearest = times().reduce(
+				(best, each) => (Math.abs(each - ms) < Math.abs(best - ms) ? each : best),
+				Infinity,
+			);
+			choose(Math.abs(nearest - ms) < (this.until - this.from) / 30 ? nearest : Math.min(ms, this.#view.end));
+		};
+		plot.onpointerdown = (event) => {
+			if (event.button) return;
+			this.#pressed = { clientX: event.clientX, from: timeAt(event) };
+			plot.setPointerCapture(event.pointerId);
+			plot.onpointermove(event);
+		};
+		plot.onpointerup = () => {
+			const { from, to } = this.#pressed ?? {};
+			this.#pressed = null;
+			if (to) this.zoom?.(Math.min(from, to), Math.max(from, to));
+			else if (from && !this.zoom) location.assign(this.href);
+		};
+		plot.onpointercancel = plot.onblur = () => {
+			this.#pressed = null;
+			choose();
+		};
+		// A finger covers what it points at, so the values stay after it is lifted.
+		plot.onpointerleave = ({ pointerType }) => pointerType === "mouse" && choose();
+		plot.onkeydown = (event) => {
+			const all = times();
+			const ms = this.#chosenMs ?? all.at(-1);
+			const [ArrowLeft, ArrowRight] = [all.findLast((each) => each < ms) ?? ms, all.find((each) => each > ms) ?? ms];
+			const targets = { ArrowLeft, ArrowRight, Home: all[0], End: all.at(-1), Escape: null };
+			if (!(event.key in targets) || event.altKey || event.metaKey) return;
+			event.preventDefault();
+			this.#pressed = null;
+			choose(targets[event.key], true);
+		};
+		new ResizeObserver(([{ contentRect }]) => {
+			this.#width = contentRect.width;
+			if (this.#width) requestAnimationFrame(() => this.draw());
+		}).observe(plot);
+	}
+}
+
+/** Keep the charts that `charts` returns up to date. Returns a function that loads new ones at once. */
+export function keepLive(charts, signal) {
+	// Two requests at a time leave the node time for appends, and the browser connections for other requests.
+	const load = coalesced(() => {
+		const waiting = charts().filter((chart) => chart.stale);
+		async function work() {
+			while (waiting.length && !signal.aborted) {
+				const chart = waiting.shift();
+				if (charts().includes(chart)) await chart.load();
+			}
+		}
+		return Promise.all([work(), work()]);
+	});
+	function add(update) {
+		for (const chart of charts()) chart.add(update);
+	}
+	let seconds = 0;
+	function draw(event) {
+		for (const chart of charts()) if (event || chart.lengthMs < RANGES.get("Hour") || seconds % 10 === 0) chart.draw();
+	}
+	onEvents(signal, add);
+	status.addEventListener("alarms", draw, { signal });
+	status.addEventListener("clock", () => add({ events: [], gap: true }), { signal });
+	queueMicrotask(() => repeat(signal, 2000, load));
+	repeat(signal, 1000, () => ++seconds > 1 && draw());
+	return load;
 }

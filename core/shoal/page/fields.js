@@ -6,11 +6,11 @@ export const happenedMs = (event) => Date.parse(event.clock_time ?? event.timest
 export const pointer = (keys) => keys.map((key) => `/${key.replaceAll("~", "~0").replaceAll("/", "~1")}`).join("");
 
 export function keysOf(field) {
-  if (!field.startsWith("/")) return field.split(".");
-  return field
-    .split("/")
-    .slice(1)
-    .map((key) => key.replaceAll("~1", "/").replaceAll("~0", "~"));
+	if (!field.startsWith("/")) return field.split(".");
+	return field
+		.split("/")
+		.slice(1)
+		.map((key) => key.replaceAll("~1", "/").replaceAll("~0", "~"));
 }
 
 const DECIMAL = /^[ \t\r\n]*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?[ \t\r\n]*$/;
@@ -18,30 +18,32 @@ const NUMBER_CHARACTERS = 64;
 
 /** The number that a value counts as, or null. This follows `number_at` in shoal/model/reads/series.py. */
 function asNumber(value) {
-  const plain = value?.$sum !== undefined && Object.keys(value).length === 1 ? value.$sum : value;
-  const written = typeof plain === "string" && plain.length <= NUMBER_CHARACTERS && DECIMAL.test(plain);
-  const number = written || typeof plain === "boolean" ? Number(plain) : plain;
-  return Number.isFinite(number) ? number : null;
+	const plain = value?.$sum !== undefined && Object.keys(value).length === 1 ? value.$sum : value;
+	const written = typeof plain === "string" && plain.length <= NUMBER_CHARACTERS && DECIMAL.test(plain);
+	const number = written || typeof plain === "boolean" ? Number(plain) : plain;
+	return Number.isFinite(number) ? number : null;
 }
 
 // Strings and arrays have properties, such as `length`, that are not part of the data.
 const member = (value, key) =>
-  value && typeof value === "object" && Object.prototype.propertyIsEnumerable.call(value, key) ? value[key] : null;
+	value && typeof value === "object" && Object.prototype.propertyIsEnumerable.call(value, key) ? value[key] : null;
 
-/** The number in a field, or null. A name with dots may also be a single key. */
-export const numberAt = (data, field) =>
-  asNumber(keysOf(field).reduce(member, data) ?? (field.startsWith("/") ? null : member(data, field)));
+/** The value in a field, or null. A name with dots may also be a single key. */
+export const valueAt = (data, field) =>
+	keysOf(field).reduce(member, data) ?? (field.startsWith("/") ? null : member(data, field));
+
+export const numberAt = (data, field) => asNumber(valueAt(data, field));
 
 /** Up to `limit` fields that hold numbers. */
 export function numericFields(data, limit = 100) {
-  const found = [];
-  function visit(value, keys) {
-    if (found.length === limit) return;
-    if (keys.length && asNumber(value) !== null)
-      found.push(keys.every((key) => /^[^./]+$/.test(key)) ? keys.join(".") : pointer(keys));
-    else if (value && typeof value === "object")
-      for (const [key, each] of Object.entries(value)) visit(each, [...keys, key]);
-  }
-  visit(data, []);
-  return found;
+	const found = [];
+	function visit(value, keys) {
+		if (found.length === limit) return;
+		if (keys.length && asNumber(value) !== null)
+			found.push(keys.every((key) => /^[^./]+$/.test(key)) ? keys.join(".") : pointer(keys));
+		else if (value && typeof value === "object")
+			for (const [key, each] of Object.entries(value)) visit(each, [...keys, key]);
+	}
+	visit(data, []);
+	return found;
 }

@@ -13,97 +13,98 @@ const RETRY_MS = 2000;
 const PRELOAD_MS = 1500;
 
 // A view takes the parameters of the address and a signal that is aborted when it is left, and returns its content.
-// Each entry of the navigation has a module that exports these views, with the suffix `View`.
+// Each section has a module that exports these views, with the suffix `View`.
 const SECTIONS = {
-  now: ["now"],
-  events: ["events", "event", "related"],
-  streams: ["streams", "stream"],
-  subscriptions: ["subscriptions", "subscription"],
-  cluster: ["cluster"],
-  alarms: ["alarms"],
-  connectors: ["connectors"],
-  board: ["board"],
+	now: ["now"],
+	chart: ["chart"],
+	events: ["events", "event", "related"],
+	streams: ["streams", "stream"],
+	subscriptions: ["subscriptions", "subscription"],
+	cluster: ["cluster"],
+	alarms: ["alarms"],
+	connectors: ["connectors"],
+	board: ["board"],
 };
 
 const loadSection = (section) =>
-  import(`./views/${section}.js`).catch((cause) => {
-    throw new Error("A part of the page could not be loaded. Reload it when the node responds.", { cause });
-  });
+	import(`./views/${section}.js`).catch((cause) => {
+		throw new Error("A part of the page could not be loaded. Reload it when the node responds.", { cause });
+	});
 
 const main = document.querySelector("main");
 
 /** The result of `attempt`. Errors are shown, and temporary ones are retried. After any other error, it is undefined. */
 async function persistently(attempt, signal) {
-  while (!signal.aborted) {
-    try {
-      return await attempt();
-    } catch (error) {
-      if (!signal.aborted) main.replaceChildren(stack(heading("This cannot be shown"), problem(error)));
-      if (!error.temporary) return;
-      await pause(RETRY_MS);
-    }
-  }
+	while (!signal.aborted) {
+		try {
+			return await attempt();
+		} catch (error) {
+			if (!signal.aborted) main.replaceChildren(stack(heading("This cannot be shown"), problem(error)));
+			if (!error.temporary) return;
+			await pause(RETRY_MS);
+		}
+	}
 }
 
 async function showView(event) {
-  session.view.abort();
-  session.view = new AbortController();
-  const { signal } = session.view;
-  const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
-  const named = Object.keys(SECTIONS).find((each) => SECTIONS[each].includes(name));
-  // A witness, or a node that has not joined its cluster yet, has no readings to show.
-  const section = named ?? (mayEverywhere("read") && !session.info.stores.length ? "cluster" : "now");
-  async function render() {
-    const view = (await loadSection(section))[`${named ? name : section}View`];
-    return !signal.aborted && view(Object.fromEntries(new URLSearchParams(query)), signal);
-  }
-  for (const entry of document.querySelectorAll("header nav a")) {
-    entry.ariaCurrent = entry.hash === `#/${section}` ? "page" : null;
-  }
-  document.querySelector("dialog")?.close();
-  main.replaceChildren(hint("Loading…"));
-  const content = await persistently(render, signal);
-  if (signal.aborted) return;
-  if (content) main.replaceChildren(stack(content));
-  document.title = `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal`;
-  if (event) main.querySelector("h1").focus(); // so that screen readers announce the new view
+	session.view.abort();
+	session.view = new AbortController();
+	const { signal } = session.view;
+	const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
+	const named = Object.keys(SECTIONS).find((each) => SECTIONS[each].includes(name));
+	// A witness, or a node that has not joined its cluster yet, has no readings to show.
+	const section = named ?? (mayEverywhere("read") && !session.info.stores.length ? "cluster" : "now");
+	async function render() {
+		const view = (await loadSection(section))[`${named ? name : section}View`];
+		return !signal.aborted && view(Object.fromEntries(new URLSearchParams(query)), signal);
+	}
+	for (const entry of document.querySelectorAll("header nav a")) {
+		entry.ariaCurrent = entry.hash === `#/${section}` ? "page" : null;
+	}
+	document.querySelector("dialog")?.close();
+	main.replaceChildren(hint("Loading…"));
+	const content = await persistently(render, signal);
+	if (signal.aborted) return;
+	if (content) main.replaceChildren(stack(content));
+	document.title = `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal`;
+	if (event) main.querySelector("h1").focus(); // so that screen readers announce the new view
 }
 
 function showHeader() {
-  const { stores, node } = session.info;
-  const onchange = ({ target }) => location.assign(queryString({ store: target.value }));
-  document.querySelector("header nav").hidden = false;
-  patch(document.querySelector("#node"), node.node_id);
-  const controls = document.querySelector("#session");
-  if (stores.length > 1)
-    controls.append(
-      select(
-        { "aria-label": "Store", onchange },
-        stores.map((name) => [name, name]),
-        session.store,
-      ),
-    );
-  if (session.token)
-    controls.append(
-      hint(`Role: ${session.access.role}`),
-      button("Sign out", () => signOut()),
-    );
+	const { stores, node } = session.info;
+	const onchange = ({ target }) => location.assign(queryString({ store: target.value }));
+	document.querySelector("header nav").hidden = false;
+	patch(document.querySelector("#node"), node.node_id);
+	const controls = document.querySelector("#session");
+	if (stores.length > 1)
+		controls.append(
+			select(
+				{ "aria-label": "Store", onchange },
+				stores.map((name) => [name, name]),
+				session.store,
+			),
+		);
+	if (session.token)
+		controls.append(
+			hint(`Role: ${session.access.role}`),
+			button("Sign out", () => signOut()),
+		);
 }
 
 async function openSession() {
-  session.access = await signIn(main);
-  session.info = await get("v1/info");
-  const { stores } = session.info;
-  session.store =
-    new URLSearchParams(location.search).get("store") ?? (stores.includes("main") ? "main" : (stores[0] ?? "main"));
-  return session;
+	session.access = await signIn(main);
+	session.info = await get("v1/info");
+	const { stores } = session.info;
+	session.store =
+		new URLSearchParams(location.search).get("store") ?? (stores.includes("main") ? "main" : (stores[0] ?? "main"));
+	return session;
 }
 
 if (await persistently(openSession, session.view.signal)) {
-  showHeader();
-  addEventListener("hashchange", showView);
-  showView();
-  watchStatus(document.querySelector("#status"));
-  // The other views do not delay the first, but are loaded early in case the node goes down. showView reports failures.
-  setTimeout(() => Promise.allSettled(Object.keys(SECTIONS).map(loadSection)), PRELOAD_MS);
+	showHeader();
+	addEventListener("hashchange", showView);
+	showView();
+	watchStatus(document.querySelector("#status"));
+	// The other views do not delay the first, but are loaded early in case the node goes down. showView reports failures.
+	setTimeout(() => Promise.allSettled(Object.keys(SECTIONS).map(loadSection)), PRELOAD_MS);
 }

@@ -1,40 +1,74 @@
-// The geometry of a chart: its scale, and the SVG paths for its points.
+// The shapes in a chart. `x` and `y` turn times and values into percentages of its size.
 
-/** Round bounds around the values from `min` to `max`, with a round value halfway between them. */
-export function bounds(min, max) {
-  const span = Math.max(max / 2 - min / 2, Math.abs(max) / 100) || 0.5;
-  const power = 10 ** Math.floor(Math.log10(span));
-  for (const step of [1, 2, 5, 10, 20].map((factor) => factor * power)) {
-    const low = Math.floor(min / step) * step;
-    if (low + 2 * step >= max) return [low, low + 2 * step];
-  }
-  return [min, max];
+import { h } from "./dom.js";
+import { visible } from "./format.js";
+
+const INACTIVE = /^(false|off|closed|no|idle|clear)$/i;
+const COLOURS = 6;
+
+export const path = (name, d) => h("path", { class: name, d });
+export const label = (name, x, y, content) => h("text", { class: name, x: `${x}%`, y: `${y}%` }, content);
+export const box = (left, right, top, bottom) => `M${left},${top}H${right}V${bottom}H${left}Z`;
+
+/** Lines differ in colour and in dashes, so that they can be told apart without seeing colours. */
+export const lineStyle = (index) => `colour-${index % COLOURS} dash-${(index + Math.floor(index / COLOURS)) % 4}`;
+
+export const stateStyle = (state, states) =>
+	INACTIVE.test(state)
+		? "inactive"
+		: `colour-${states.filter((each) => !INACTIVE.test(each)).indexOf(state) % COLOURS}`;
+
+/** The mean as a line, the range from minimum to maximum around it, and dots for lone values and the newest one. */
+export function lineShapes(line, until, x, y) {
+	const runs = line.runs(until);
+	const steps = (point, key, before) =>
+		`${x(point.start)},${y(before?.last ?? point[key])}V${y(point[key])}H${x(point.ms)}V${y(point.last)}`;
+	const along = (run, key) =>
+		run.map((point, index) => (line.held ? steps(point, key, run[index - 1]) : `${x(point.ms)},${y(point[key])}`));
+	const band = (run) =>
+		line.held
+			? run.map(({ start, ms, min, max }) => (min < max ? box(x(start), x(ms), y(min), y(max)) : "")).join("")
+			: `M${[...along(run, "max"), ...along(run, "min").reverse()].join("L")}Z`;
+	const dots = [...runs.filter((run) => run.length === 1).flat(), ...line.points.slice(-1)];
+	return [
+		path("band", runs.map(band).join("")),
+		path("line", runs.map((run) => `M${along(run, "mean").join("L")}`).join("")),
+		path("dots", dots.map(({ ms, last }) => (x(ms) ? `M${x(ms)},${y(last)}h0.01` : "")).join("")),
+	];
 }
 
-/** Split points where they are much further apart than usual, so that an outage is not drawn as a line. */
-function unbrokenRuns(points) {
-  const distances = points.slice(1).map((point, index) => point.ms - points[index].ms);
-  const usual = [...distances].sort((a, b) => a - b)[(distances.length - 1) >> 1];
-  const runs = [];
-  for (const [index, point] of points.entries()) {
-    if (distances[index - 1] <= 5 * usual) runs.at(-1).push(point);
-    else runs.push([point]);
-  }
-  return runs;
+/** The periods in which a line has one state, as `{state, left, right}`. */
+export function periods(line, until, x) {
+	return line.runs(until).flatMap((run) => {
+		const found = [];
+		for (const { start, ms, min, max, last } of run) {
+			// The order of the states within a point is unknown, except for the last.
+			for (const [index, state] of [...new Set([last, min, max])].reverse().entries()) {
+				const left = x(start + ((ms - start) * index) / 2);
+				if (found.length) found.at(-1).right = left;
+				if (found.at(-1)?.state !== state) found.push({ state, left });
+				found.at(-1).right = x(ms);
+			}
+		}
+		return found.filter(({ right }) => right > 0);
+	});
 }
 
-/** Paths for the range of each interval, its last value, and points that stand alone or are the newest. */
-export function paths(points, x, y) {
-  const runs = unbrokenRuns(points);
-  const along = (run, key) => run.map((point) => `${x(point.ms)},${y(point[key])}`);
-  const marked = runs.filter((run) => run.length === 1 || run === runs.at(-1));
-  return {
-    band: runs.map((run) => `M${[...along(run, "max"), ...along(run, "min").reverse()].join("L")}Z`).join(""),
-    line: runs.map((run) => `M${along(run, "last").join("L")}`).join(""),
-    dots: marked.map((run) => `M${along(run.slice(-1), "last")}h0.01`).join(""),
-  };
+/** A band of states for each line, and the names that fit into it. `width` is the chart's, in pixels. */
+export function bandShapes(lines, states, until, x, width) {
+	const height = 100 / lines.length;
+	const [shapes, names] = [[], []];
+	for (const [index, line] of lines.entries()) {
+		const [top, bottom] = [(index + (line.label ? 0.45 : 0.1)) * height, (index + 0.9) * height];
+		if (line.label) names.push(label("name", 0, top, visible(line.label, 40)));
+		// Short periods are drawn last, so that long ones do not cover them.
+		for (const { state, left, right } of periods(line, until, x).sort((a, b) => a.left - a.right - b.left + b.right)) {
+			shapes.push(path(`state ${stateStyle(state, states)}`, box(left, right, top, bottom)));
+			if (((right - left) * width) / 100 > 9 * state.length + 12)
+				names.push(
+					label(`inside ${stateStyle(state, states)}`, (left + right) / 2, (top + bottom) / 2, visible(state, 32)),
+				);
+		}
+	}
+	return [shapes, names];
 }
-
-/** Where `value` lies between `from` and `to`, from 0 to 100. */
-export const percent = (value, from, to) =>
-  (Math.max(0, Math.min(1, (value - from) / (to - from) || 0)) * 100).toFixed(2);

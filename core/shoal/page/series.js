@@ -1,79 +1,145 @@
-// The points of one line in a chart: read from the node once, and then continued with live events.
+// The lines of one query: read from the node, and then continued with live events.
 
 import { get, inStore } from "./api.js";
-import { happenedMs, numberAt, numericFields } from "./fields.js";
+import { happenedMs, keysOf, numberAt, pointer, valueAt } from "./fields.js";
 
-const POINTS = 240;
-const SUGGESTED_FIELDS = 20;
+const SILENT_INTERVALS = 3.5;
+const MOST_LINES = 50;
+const STATE_CHARACTERS = 32;
+
+export const sameField = (one, other) => pointer(keysOf(one)) === pointer(keysOf(other));
+
+/** Whether a stream's id matches a pattern with `*` and `?`. The lookaheads prevent backtracking. */
+export function matches(pattern, id) {
+	const [first, ...rest] = `${pattern.replace(/[$()+.[\\\]^{|}]/g, "\\$&").replaceAll("?", ".")}$`.split("*");
+	return new RegExp(`^${first}${rest.map((part, index) => `(?=(.*?${part}))\\${index + 1}`).join("")}`, "su").test(id);
+}
+
+/** A point summarises the values from `start` to `ms`. */
+const single = (ms, value) => ({ start: ms, ms, min: value, max: value, mean: value, last: value, count: 1 });
+
+const hasValues = ({ series, points, previous }) => (series ?? points).length > 0 || previous;
+
+/** The points of one stream. The first one may lie before the range. */
+class Line {
+	/** `about` describes the field, as in /v1/latest. */
+	constructor(stream, label, points, about) {
+		Object.assign(this, { stream, label, points });
+		const distances = points.slice(1).map((point, index) => point.start - points[index].ms);
+		const usualMs = about?.interval_us / 1000 || distances.sort((a, b) => a - b)[(distances.length - 1) >> 1];
+		/** Whether the sensor reports only changes, so that each value holds until the next. */
+		this.held = about?.regular === false || !usualMs;
+		this.silentMs = this.held ? Infinity : Math.max(5000, SILENT_INTERVALS * usualMs);
+	}
+
+	/** The points, split at outages. Each run ends with its last value, at the time until which that holds. */
+	runs(until) {
+		const { points } = this;
+		const before = (index) => (points[index]?.start ?? until) - points[index - 1]?.ms || 0;
+		// A sensor may have reported less often in the past. Then the neighbouring distances are long too.
+		const isGap = (index) =>
+			before(index) > Math.max(this.silentMs, SILENT_INTERVALS * Math.min(before(index - 1), before(index + 1)));
+		const runs = [];
+		for (const [index, point] of points.entries()) {
+			if (!index || isGap(index)) runs.push([]);
+			runs.at(-1).push(point);
+		}
+		if (points.length && !isGap(points.length)) runs.at(-1).push(single(until, points.at(-1).last));
+		return runs;
+	}
+
+	merge(point, intervalMs) {
+		const index = this.points.findLastIndex(({ start }) => start <= point.ms);
+		const known = this.points[index];
+		if (!known || point.ms >= known.start + intervalMs) return this.points.splice(index + 1, 0, point);
+		if (point.min < known.min) known.min = point.min;
+		if (point.max > known.max) known.max = point.max;
+		if (point.ms >= known.ms) Object.assign(known, { ms: point.ms, last: point.last });
+		known.count += 1;
+		if (typeof point.last === "number") known.mean += (point.last - known.mean) / known.count;
+	}
+}
 
 export class Series {
-  points = [];
-  sampled = false;
-  stale = false;
-  /** If events lack a number in the field: the fields in which the last of them has one. Otherwise null. */
-  otherFields = null;
-  #intervalMs = 0;
-  #pending = null;
+	lines = [];
+	response = {};
+	stale = true;
+	#pending = null;
 
-  /** `query` has parameters of /v1/series. All values are multiplied by `factor`. */
-  constructor({ query, label = "", factor = 1 }) {
-    Object.assign(this, { query, label, factor });
-  }
+	/** `query` has parameters of /v1/series. All numbers are multiplied by `factor`. */
+	constructor({ query, label = "", factor = 1, about }) {
+		Object.assign(this, { label, factor, about });
+		this.query = query.stream ? query : { ...query, stream_pattern: query.stream_pattern || "*" };
+		if (!about) return;
+		const value = about.kind === "number" ? about.value * factor : String(about.value);
+		this.lines = [new Line(query.stream, label, [single(about.epoch_us / 1000, value)], about)];
+	}
 
-  async load(fromMs, untilMs) {
-    const pending = []; // live events that the response may lack
-    this.#pending = pending;
-    this.stale = false;
-    const range = { from: new Date(fromMs).toISOString(), until: new Date(untilMs).toISOString() };
-    const response = await get(inStore("series"), {
-      ...this.query,
-      ...range,
-      points: POINTS,
-      consistency: "local",
-    }).finally(() => (this.#pending = null));
-    this.sampled = response.sampled;
-    this.otherFields = response.numeric_fields ?? null;
-    this.#intervalMs = response.interval_us / 1000;
-    this.points = response.points.map(({ epoch_us, min, max, last }) => this.#point(epoch_us / 1000, min, max, last));
-    for (const point of pending) this.#merge(point);
-  }
+	async load(range, points) {
+		const pending = []; // live events that the response may lack
+		this.#pending = pending;
+		this.stale = false;
+		const { stream, stream_pattern, type, field } = this.query;
+		const limit = stream ? null : MOST_LINES;
+		const ask = (route, query) => get(inStore(route), { ...query, consistency: "local" });
+		try {
+			const fields = new Map(this.about && [[stream, this.about]]);
+			if (!this.about) {
+				const isShown = (each) => sameField(each.field, field) && (!type || each.type === type);
+				for (const each of (await ask("latest", { stream, stream_pattern, limit, with_values: true })).streams)
+					if (each.fields.some(isShown)) fields.set(each.stream_id, each.fields.find(isShown));
+			}
+			const read = (states) =>
+				ask("series", { ...this.query, ...range, points, states, limit, previous: Boolean(range.from) });
+			let states = fields.size > 0 && [...fields.values()].every(({ kind }) => kind !== "number");
+			let response = await read(states);
+			// /v1/latest leaves out a text that has not changed lately.
+			if (!fields.size && !hasValues(response)) {
+				const texts = await read(true);
+				if (hasValues(texts)) [states, response] = [true, texts];
+			}
+			Object.assign(this, { states, response });
+			this.lines = (response.series ?? [response]).map(({ stream_id = stream, points, previous }) => {
+				const all = points.map((point) => this.#point(point));
+				if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
+				return new Line(stream_id, stream ? this.label : stream_id, all, fields.get(stream_id));
+			});
+		} finally {
+			this.#pending = this.about = null;
+		}
+		for (const event of pending) this.add(event, true);
+	}
 
-  /** Add an event if it belongs to the series. */
-  add(event) {
-    const { stream_id, event_type, data } = event;
-    const { stream, type, field, min_field = field, max_field = field } = this.query;
-    if (type !== event_type || (stream && stream !== stream_id)) return;
-    this.stale ||= "data_base64" in event; // only the node decodes CBOR
-    const last = numberAt(data, field);
-    this.otherFields = last === null ? numericFields(data, SUGGESTED_FIELDS) : null;
-    if (last === null) return;
-    const point = this.#point(
-      happenedMs(event),
-      numberAt(data, min_field) ?? last,
-      numberAt(data, max_field) ?? last,
-      last,
-    );
-    this.#pending?.push(point);
-    this.#merge(point);
-  }
+	/** Add an event if it belongs to the series, and return whether it does. The node may have `counted` it already. */
+	add(event, counted = false) {
+		const { stream_id, event_type, data } = event;
+		const { stream, stream_pattern, type, field, min_field = field, max_field = field } = this.query;
+		if ((type && type !== event_type) || !(stream ? stream === stream_id : matches(stream_pattern, stream_id))) return;
+		this.#pending?.push(event);
+		this.stale ||= "data_base64" in event; // only the node decodes CBOR
+		const value = this.states ? valueAt(data, field) : numberAt(data, field);
+		if (value === null) return;
+		if (this.states && (typeof value === "object" || value.length > STATE_CHARACTERS)) return;
+		const line = this.lines.find((each) => each.stream === stream_id);
+		// Only the node knows the kind and the pace of a new sensor.
+		this.stale ||= line ? line.points.length < 4 || (this.states && typeof value === "number") : !this.response.next;
+		if (!line) return;
+		const point = single(happenedMs(event), this.#scaled(value));
+		if (!this.states)
+			[point.min, point.max] = [min_field, max_field].map((name) => this.#scaled(numberAt(data, name) ?? value));
+		if (counted && point.ms <= line.points.at(-1)?.ms) this.stale = true;
+		else line.merge(point, this.response.interval_us / 1000);
+		this.stale ||= line.points.length > 1000;
+		return true;
+	}
 
-  dropBefore(fromMs) {
-    this.points = this.points.filter(({ ms }) => ms + this.#intervalMs >= fromMs).slice(-2 * POINTS);
-  }
+	#scaled(value) {
+		return this.states ? String(value) : value * this.factor;
+	}
 
-  #point(ms, min, max, last) {
-    return { ms, min: min * this.factor, max: max * this.factor, last: last * this.factor };
-  }
-
-  #merge(point) {
-    const index = this.points.findLastIndex(({ ms }) => ms <= point.ms);
-    const known = this.points[index];
-    if (!known || point.ms >= known.ms + this.#intervalMs) this.points.splice(index + 1, 0, point);
-    else
-      Object.assign(known, {
-        min: Math.min(known.min, point.min),
-        max: Math.max(known.max, point.max),
-        last: point.last,
-      });
-  }
+	#point({ epoch_us, last_epoch_us, count, ...values }) {
+		const point = { start: (count > 1 ? epoch_us : last_epoch_us) / 1000, ms: last_epoch_us / 1000, count };
+		for (const key of ["min", "max", "mean", "last"]) point[key] = this.#scaled(values[key] ?? values.last);
+		return point;
+	}
 }

@@ -10,102 +10,107 @@ const SILENT = "The node does not respond, so this page may be out of date. It k
 const LATE_MS = 1400;
 const SHOWN_ALARMS = 3;
 
-/** The latest response of /v1/cluster, and how far the node's clock is ahead. Dispatches `cluster` and `clock`. */
-export const status = Object.assign(new EventTarget(), { cluster: null, aheadMs: 0 });
+/** The latest cluster and alarms, and how far the node's clock is ahead. Dispatches an event for each of the three. */
+export const status = Object.assign(new EventTarget(), { cluster: null, alarms: [], aheadMs: 0 });
 
 /** Events carry the node's time, which may differ from the viewer's. */
 export const boardNowMs = () => Date.now() + status.aheadMs;
 
 export function watchStatus(parent) {
-  watch(parent, 500, clusterWarnings);
-  watch(parent, 30_000, clockWarning);
-  if (mayEverywhere("read")) watch(parent, 3000, alarmWarnings);
-  if (mayEverywhere("read")) watch(parent, 5000, connectorWarnings);
+	watch(parent, 500, clusterWarnings);
+	watch(parent, 30_000, clockWarning);
+	if (mayEverywhere("read")) watch(parent, 3000, alarmWarnings);
+	if (mayEverywhere("read")) watch(parent, 5000, connectorWarnings);
 }
 
 function watch(parent, pauseMs, look) {
-  const element = parent.appendChild(stack());
-  repeat(null, pauseMs, async () => {
-    try {
-      patch(element, await look(element));
-    } catch (error) {
-      // Earlier warnings stay while the node or its leader is unreachable, which clusterWarnings reports.
-      if (!error.temporary) patch(element, warning(text(error.message, 300)));
-    }
-  });
+	const element = parent.appendChild(stack());
+	repeat(null, pauseMs, async () => {
+		try {
+			patch(element, await look(element));
+		} catch (error) {
+			// Earlier warnings stay while the node or its leader is unreachable, which clusterWarnings reports.
+			if (!error.temporary) patch(element, warning(text(error.message, 300)));
+		}
+	});
 }
 
 function setCluster(cluster) {
-  status.cluster = cluster;
-  status.dispatchEvent(new Event("cluster"));
+	status.cluster = cluster;
+	status.dispatchEvent(new Event("cluster"));
 }
 
 async function clusterWarnings(element) {
-  const late = setTimeout(() => patch(element, warning(SILENT)), LATE_MS);
-  try {
-    setCluster(await request("GET", "v1/cluster", { timeoutMs: 5000 }));
-  } catch (error) {
-    setCluster(null);
-    return warning(error.fields?.code === "unreachable" ? SILENT : text(error.message, 300));
-  } finally {
-    clearTimeout(late);
-  }
-  const { members, mode, quorum, disk_full, conflict, status: trouble } = status.cluster;
-  const sentences = [
-    ...members.filter((member) => !member.alive).map((member) => `${member.id} is unreachable.`),
-    quorum.margin < 0 &&
-      `${mode === "jetstream" ? "NATS is unavailable" : "Too few nodes respond"}, so no events can be stored.`,
-    disk_full && "The disk is full, so appends are refused.",
-    conflict || trouble,
-  ].filter(Boolean);
-  return sentences.length > 0 && warning(text(sentences.join(" "), 1000));
+	const late = setTimeout(() => patch(element, warning(SILENT)), LATE_MS);
+	try {
+		setCluster(await request("GET", "v1/cluster", { timeoutMs: 5000 }));
+	} catch (error) {
+		setCluster(null);
+		return warning(error.fields?.code === "unreachable" ? SILENT : text(error.message, 300));
+	} finally {
+		clearTimeout(late);
+	}
+	const { members, mode, quorum, disk_full, conflict, status: trouble } = status.cluster;
+	const sentences = [
+		...members.filter((member) => !member.alive).map((member) => `${member.id} is unreachable.`),
+		quorum.margin < 0 &&
+			`${mode === "jetstream" ? "NATS is unavailable" : "Too few nodes respond"}, so no events can be stored.`,
+		disk_full && "The disk is full, so appends are refused.",
+		conflict || trouble,
+	].filter(Boolean);
+	return sentences.length > 0 && warning(text(sentences.join(" "), 1000));
 }
 
 async function clockWarning() {
-  patch(document.querySelector("#zone"), `Times are in this device's zone, UTC${offset(new Date())}.`);
-  const askedMs = Date.now();
-  const timeMs = Date.parse((await request("GET", "v1/cluster/time")).time);
-  // The node read its clock at some point during the request.
-  if (timeMs < askedMs + status.aheadMs - 1000 || timeMs > boardNowMs() + 1000) {
-    status.aheadMs = timeMs - Date.now();
-    status.dispatchEvent(new Event("clock"));
-  }
-  const apartS = Math.abs(status.aheadMs) / 1000;
-  return (
-    apartS > 60 &&
-    warning(
-      link("board", {}, "The board's clock"),
-      ` is ${duration(apartS)} ${status.aheadMs > 0 ? "ahead of" : "behind"} this device's.`,
-    )
-  );
+	patch(document.querySelector("#zone"), `Times are in this device's zone, UTC${offset(new Date())}.`);
+	const askedMs = Date.now();
+	const timeMs = Date.parse((await request("GET", "v1/cluster/time")).time);
+	// The node read its clock at some point during the request.
+	if (timeMs < askedMs + status.aheadMs - 1000 || timeMs > boardNowMs() + 1000) {
+		status.aheadMs = timeMs - Date.now();
+		status.dispatchEvent(new Event("clock"));
+	}
+	const apartS = Math.abs(status.aheadMs) / 1000;
+	return (
+		apartS > 60 &&
+		warning(
+			link("board", {}, "The board's clock"),
+			` is ${duration(apartS)} ${status.aheadMs > 0 ? "ahead of" : "behind"} this device's.`,
+		)
+	);
 }
 
 async function alarmWarnings() {
-  const firing = (await request("GET", inStore("alarms"))).alarms.filter((alarm) => alarm.firing.length);
-  const shown = firing.slice(0, SHOWN_ALARMS).map((alarm) => {
-    const others = alarm.firing.length - 1 + (alarm.more?.count ?? 0);
-    const first = text(alarm.firing[0].message, 200);
-    return warning(
-      link("alarms", {}, "Alarm ", text(alarm.name)),
-      ": ",
-      first,
-      others > 0 && `, and ${others.toLocaleString("en")} more`,
-    );
-  });
-  return [
-    shown,
-    firing.length > SHOWN_ALARMS && warning(link("alarms", {}, count(firing.length - SHOWN_ALARMS, "more alarm"))),
-  ];
+	const { alarms } = await request("GET", inStore("alarms"));
+	if (JSON.stringify(alarms) !== JSON.stringify(status.alarms)) {
+		status.alarms = alarms;
+		status.dispatchEvent(new Event("alarms"));
+	}
+	const firing = alarms.filter((alarm) => alarm.firing.length);
+	const shown = firing.slice(0, SHOWN_ALARMS).map((alarm) => {
+		const others = alarm.firing.length - 1 + (alarm.more?.count ?? 0);
+		const first = text(alarm.firing[0].message, 200);
+		return warning(
+			link("alarms", {}, "Alarm ", text(alarm.name)),
+			": ",
+			first,
+			others > 0 && `, and ${others.toLocaleString("en")} more`,
+		);
+	});
+	return [
+		shown,
+		firing.length > SHOWN_ALARMS && warning(link("alarms", {}, count(firing.length - SHOWN_ALARMS, "more alarm"))),
+	];
 }
 
 async function connectorWarnings() {
-  // A leader of an older release refuses these requests, and has no connectors.
-  const list = (kind) =>
-    request("GET", inStore(kind)).catch((error) => {
-      if (error.fields?.code !== "invalid-request") throw error;
-      return { [kind]: [] };
-    });
-  const [{ inputs }, { outputs }] = await Promise.all([list("inputs"), list("outputs")]);
-  const names = [...inputs, ...outputs].filter((each) => each.status.state === "failing").map((each) => each.name);
-  return names.length > 0 && warning(link("connectors", {}, "Failing connectors"), ": ", text(names.join(", "), 200));
+	// A leader of an older release refuses these requests, and has no connectors.
+	const list = (kind) =>
+		request("GET", inStore(kind)).catch((error) => {
+			if (error.fields?.code !== "invalid-request") throw error;
+			return { [kind]: [] };
+		});
+	const [{ inputs }, { outputs }] = await Promise.all([list("inputs"), list("outputs")]);
+	const names = [...inputs, ...outputs].filter((each) => each.status.state === "failing").map((each) => each.name);
+	return names.length > 0 && warning(link("connectors", {}, "Failing connectors"), ": ", text(names.join(", "), 200));
 }

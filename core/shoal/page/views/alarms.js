@@ -6,19 +6,19 @@ import { count } from "../format.js";
 import { ask, confirmed, field, labelled, select } from "../forms.js";
 import { polled } from "../polling.js";
 import {
-  badge,
-  button,
-  card,
-  cards,
-  facts,
-  heading,
-  hint,
-  notice,
-  row,
-  stack,
-  text,
-  time,
-  warning,
+	badge,
+	button,
+	card,
+	cards,
+	facts,
+	heading,
+	hint,
+	notice,
+	row,
+	stack,
+	text,
+	time,
+	warning,
 } from "../widgets.js";
 
 const SHOWN_SUBJECTS = 10;
@@ -28,147 +28,147 @@ const streamField = (required) => field("Stream", "stream", { required, placehol
 const typesField = () => field("Event types", "types", { placeholder: "any" });
 
 const KINDS = {
-  value: {
-    label: "A value is too high, too low or a text",
-    minutes: 0,
-    fields: () => [
-      streamField(false),
-      typesField(),
-      field("Field", "field", { required: true, placeholder: "celsius" }),
-      limit("Above", "above"),
-      limit("Below", "below"),
-      field("Or equals the text", "equals", { placeholder: "ON" }),
-    ],
-  },
-  silent: { label: "A stream is silent", minutes: 10, fields: () => [streamField(true), typesField()] },
-  disk: {
-    label: "A disk is nearly full",
-    minutes: 0,
-    fields: () => [limit("Used above (%)", "above", { required: true, value: 90 })],
-  },
-  lag: {
-    label: "A subscription lags",
-    minutes: 5,
-    fields: () => [
-      field("Subscription", "subscription", { required: true }),
-      limit("Lag above (events)", "above", { required: true, value: 1000, step: 1 }),
-    ],
-  },
-  away: { label: "A member of the cluster does not respond", minutes: 10, fields: () => [] },
+	value: {
+		label: "A value is too high, too low or a text",
+		minutes: 0,
+		fields: () => [
+			streamField(false),
+			typesField(),
+			field("Field", "field", { required: true, placeholder: "celsius" }),
+			limit("Above", "above"),
+			limit("Below", "below"),
+			field("Or equals the text", "equals", { placeholder: "ON" }),
+		],
+	},
+	silent: { label: "A stream is silent", minutes: 10, fields: () => [streamField(true), typesField()] },
+	disk: {
+		label: "A disk is nearly full",
+		minutes: 0,
+		fields: () => [limit("Used above (%)", "above", { required: true, value: 90 })],
+	},
+	lag: {
+		label: "A subscription lags",
+		minutes: 5,
+		fields: () => [
+			field("Subscription", "subscription", { required: true }),
+			limit("Lag above (events)", "above", { required: true, value: 1000, step: 1 }),
+		],
+	},
+	away: { label: "A member of the cluster does not respond", minutes: 10, fields: () => [] },
 };
 
 export function alarmsView(_parameters, signal) {
-  if (!mayEverywhere("read"))
-    return [heading("Alarms"), notice("To see alarms, sign in with a token for all streams.")];
-  const results = h("div", { class: "stack", role: "status" });
-  const list = polled(signal, 2000, async () => {
-    const { alarms } = await get(inStore("alarms"));
-    if (alarms.length)
-      return cards(
-        alarms.map((alarm) => alarmCard(alarm, mayEverywhere("admin") && actions(alarm, results, list.refresh))),
-      );
-    return card(
-      "No alarms yet",
-      hint(
-        "An alarm notifies you by webhook, MQTT or e-mail when something is wrong, and again when it is over. Admins make one here or with `shoal alarm set`.",
-      ),
-    );
-  });
-  return [
-    heading("Alarms", mayEverywhere("admin") && button("New alarm", () => askForAlarm(list.refresh))),
-    results,
-    list,
-  ];
+	if (!mayEverywhere("read"))
+		return [heading("Alarms"), notice("To see alarms, sign in with a token for all streams.")];
+	const results = h("div", { class: "stack", role: "status" });
+	const list = polled(signal, 2000, async () => {
+		const { alarms } = await get(inStore("alarms"));
+		if (alarms.length)
+			return cards(
+				alarms.map((alarm) => alarmCard(alarm, mayEverywhere("admin") && actions(alarm, results, list.refresh))),
+			);
+		return card(
+			"No alarms yet",
+			hint(
+				"An alarm notifies you by webhook, MQTT or e-mail when something is wrong, and again when it is over. Admins make one here or with `shoal alarm set`.",
+			),
+		);
+	});
+	return [
+		heading("Alarms", mayEverywhere("admin") && button("New alarm", () => askForAlarm(list.refresh))),
+		results,
+		list,
+	];
 }
 
 function alarmCard(alarm, controls) {
-  const { name, description, notify, firing, more, delivery_error } = alarm;
-  const state = firing.length ? "firing" : alarm.warning ? "check it" : "quiet";
-  return card(
-    null,
-    row(h("h2", {}, text(name)), badge(state === "quiet", state)),
-    facts({
-      Rule: text(description, 400),
-      Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
-    }),
-    stack(
-      firing
-        .slice(0, SHOWN_SUBJECTS)
-        .map(({ message, since }) => warning(text(message, 300), h("br"), "Since ", time(since))),
-      firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
-      more && warning(text(more.message, 500)),
-      alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 400)),
-      delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
-    ),
-    controls,
-  );
+	const { name, description, notify, firing, more, delivery_error } = alarm;
+	const state = firing.length ? "firing" : alarm.warning ? "check it" : "quiet";
+	return card(
+		null,
+		row(h("h2", {}, text(name)), badge(state === "quiet", state)),
+		facts({
+			Rule: text(description, 400),
+			Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
+		}),
+		stack(
+			firing
+				.slice(0, SHOWN_SUBJECTS)
+				.map(({ message, since }) => warning(text(message, 300), h("br"), "Since ", time(since))),
+			firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
+			more && warning(text(more.message, 500)),
+			alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 400)),
+			delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
+		),
+		controls,
+	);
 }
 
 function actions(alarm, results, refresh) {
-  const { name, notify } = alarm;
-  async function test() {
-    const response = await request("POST", inStore("alarms", name, "test"));
-    patch(
-      results,
-      response.results.map(({ target, error }) =>
-        error
-          ? warning("The test did not reach ", text(target), ": ", text(error, 300))
-          : notice("The test was delivered to ", text(target)),
-      ),
-    );
-  }
-  return row(
-    button("Edit", () => askForAlarm(refresh, alarm)),
-    notify.length > 0 &&
-      confirmed("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test),
-    confirmed("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
-      request("DELETE", inStore("alarms", name)).then(refresh),
-    ),
-  );
+	const { name, notify } = alarm;
+	async function test() {
+		const response = await request("POST", inStore("alarms", name, "test"));
+		patch(
+			results,
+			response.results.map(({ target, error }) =>
+				error
+					? warning("The test did not reach ", text(target), ": ", text(error, 300))
+					: notice("The test was delivered to ", text(target)),
+			),
+		);
+	}
+	return row(
+		button("Edit", () => askForAlarm(refresh, alarm)),
+		notify.length > 0 &&
+			confirmed("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test),
+		confirmed("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
+			request("DELETE", inStore("alarms", name)).then(refresh),
+		),
+	);
 }
 
-/** The dialog for a new alarm, or for changing `former`. */
-function askForAlarm(refresh, former) {
-  const details = stack();
-  function choose(kind) {
-    const { fields, minutes } = KINDS[kind];
-    details.replaceChildren(
-      ...fields(),
-      limit("For at least (minutes)", "minutes", { required: true, min: 0, value: minutes }),
-    );
-  }
-  async function save({ name, minutes, notify, ...typed }) {
-    const { alarms } = await get(inStore("alarms"));
-    if (!former && alarms.some((alarm) => alarm.name === name))
-      throw new Error("An alarm has this name already. Choose another, or edit that alarm.");
-    const given = Object.entries(typed).filter(([, value]) => value !== "");
-    const condition = Object.fromEntries(
-      given.map(([key, value]) => [key, ["above", "below"].includes(key) ? Number(value) : value]),
-    );
-    condition.types &&= condition.types.split(",").map((type) => type.trim());
-    await request("PUT", inStore("alarms", name), {
-      body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [] },
-    });
-    await refresh();
-  }
-  choose(former?.condition.kind ?? "value");
-  if (former) {
-    const values = { ...(former.full_condition ?? former.condition), minutes: former.for_ms / 60_000 };
-    for (const input of details.querySelectorAll("input")) input.value = values[input.name] ?? "";
-  }
-  const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
-  const content = [
-    field("Name", "name", { required: true, placeholder: "too-hot", value: former?.name, readonly: Boolean(former) }),
-    labelled(
-      "When",
-      select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, former?.condition.kind),
-    ),
-    details,
-    labelled(
-      "Notify",
-      h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, former?.notify.join("\n")),
-      "One address per line: https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS",
-    ),
-  ];
-  ask(former ? "Edit the alarm" : "New alarm", content, "Save", save);
+/** The dialog for changing `former`, or for a new alarm whose fields start with the values in `suggested`. */
+export function askForAlarm(refresh, former, suggested) {
+	const details = stack();
+	function choose(kind) {
+		const { fields, minutes } = KINDS[kind];
+		details.replaceChildren(
+			...fields(),
+			limit("For at least (minutes)", "minutes", { required: true, min: 0, value: minutes }),
+		);
+	}
+	async function save({ name, minutes, notify, ...typed }) {
+		const { alarms } = await get(inStore("alarms"));
+		if (!former && alarms.some((alarm) => alarm.name === name))
+			throw new Error("An alarm has this name already. Choose another, or edit that alarm.");
+		const given = Object.entries(typed).filter(([, value]) => value !== "");
+		const condition = Object.fromEntries(
+			given.map(([key, value]) => [key, ["above", "below"].includes(key) ? Number(value) : value]),
+		);
+		condition.types &&= condition.types.split(",").map((type) => type.trim());
+		await request("PUT", inStore("alarms", name), {
+			body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [] },
+		});
+		await refresh();
+	}
+	choose(former?.condition.kind ?? "value");
+	const values = former
+		? { ...(former.full_condition ?? former.condition), minutes: former.for_ms / 60_000 }
+		: suggested;
+	for (const input of details.querySelectorAll("input")) input.value = values?.[input.name] ?? input.value;
+	const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
+	const content = [
+		field("Name", "name", { required: true, placeholder: "too-hot", value: former?.name, readonly: Boolean(former) }),
+		labelled(
+			"When",
+			select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, former?.condition.kind),
+		),
+		details,
+		labelled(
+			"Notify",
+			h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, former?.notify.join("\n")),
+			"One address per line: https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS",
+		),
+	];
+	ask(former ? "Edit the alarm" : "New alarm", content, "Save", save);
 }

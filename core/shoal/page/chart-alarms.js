@@ -1,0 +1,23 @@
+// Finds the alarms that concern a chart.
+
+import { matches, sameField } from "./series.js";
+import { status } from "./status.js";
+
+/** The limits of the alarms that watch the lines of `series`, and the periods in which they fired. */
+export function alarmsOf(series) {
+	const [limits, firings] = [new Map(), []];
+	for (const { name, condition, full_condition, firing, past = [] } of status.alarms) {
+		const { kind, stream, types, field, ...rule } = full_condition ?? condition;
+		for (const { query, lines, factor, states } of series) {
+			const watched = lines.map((line) => line.stream).filter((id) => matches(stream ?? "*", id));
+			if (!watched.length || (query.type && types?.length && !types.includes(query.type))) continue;
+			if (kind === "value" ? !sameField(field, query.field) : kind !== "silent") continue;
+			for (const side of ["above", "below"])
+				if (rule[side] != null && !states) limits.set(name + side, { name, side, value: rule[side] * factor });
+			for (const { subject, since, until } of [...past, ...firing])
+				if (watched.includes(subject))
+					firings.push({ name, from: Date.parse(since), until: until ? Date.parse(until) : Infinity });
+		}
+	}
+	return { limits: [...limits.values()], firings };
+}

@@ -1,0 +1,24 @@
+// Downloads what charts show.
+
+import { button, download } from "./widgets.js";
+
+const VALUES = ["min", "max", "mean", "last", "count"];
+
+// A spreadsheet would run a text that starts like a formula.
+const cell = (value) =>
+	typeof value === "string" ? `"${value.replace(/^\s*[=+@-]|^[\t\r]/, "'$&").replaceAll('"', '""')}"` : value;
+
+export function csvButton(charts) {
+	return button("Download CSV", () => {
+		const rows = [["stream_id", "field", "time", ...VALUES]];
+		for (const chart of charts())
+			for (const { query, lines, states } of chart.series)
+				for (const line of lines.filter((each) => !chart.hidden.has(each.label)))
+					for (const point of line.points.filter(({ ms }) => ms >= chart.from)) {
+						const values = VALUES.map((key) => (states && key === "mean" ? null : cell(point[key])));
+						rows.push([cell(line.stream), cell(query.field), new Date(point.start).toISOString(), ...values]);
+					}
+		const sampled = charts().some((chart) => chart.sampled);
+		download(`${rows.join("\r\n")}\r\n`, sampled ? "shoal-sample.csv" : "shoal.csv");
+	});
+}

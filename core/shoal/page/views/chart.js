@@ -1,0 +1,109 @@
+// One chart in full width. The address holds its whole state.
+
+import { mayEverywhere } from "../api.js";
+import { Chart, keepLive } from "../chart.js";
+import { csvButton } from "../csv.js";
+import { addToDashboard } from "../dashboard.js";
+import { day, timeOfDay } from "../format.js";
+import { field, form } from "../forms.js";
+import { RANGES, rangeLinks } from "../ranges.js";
+import { address, button, heading, hint, row, text } from "../widgets.js";
+import { askForAlarm } from "./alarms.js";
+
+const LAST_MS = Date.UTC(9999, 0);
+
+const local = (ms) => `${day(new Date(ms))}T${timeOfDay(new Date(ms))}`;
+
+function list(json) {
+	try {
+		return json && [...JSON.parse(json)];
+	} catch (cause) {
+		throw new Error("The address is damaged. Open the chart again from Now or from a stream.", { cause });
+	}
+}
+
+export async function chartView(parameters, signal) {
+	const { stream, stream_pattern, type, field: name, min_field, max_field, unit } = parameters;
+	const query = { stream, stream_pattern, type, field: name, min_field, max_field };
+	const lines = list(parameters.lines) ?? [{ query }];
+	if (!lines[0]?.query?.field) throw new Error("The address names no field. Open a chart from Now or from a stream.");
+	const [from, until] = [parameters.from, parameters.until].map(Date.parse);
+	if ((parameters.from || parameters.until) && !(from < until))
+		throw new Error("The address needs two times in from and until, the earlier one first.");
+	const range = from < until ? null : RANGES.has(parameters.range) ? parameters.range : "Day";
+	const title = parameters.title || `${stream ?? stream_pattern ?? type ?? "*"}: ${lines[0].query.field}`;
+	const go = (changes) => location.assign(address("chart", { ...parameters, ...changes }));
+	function zoom(start, end) {
+		const first = Math.min(Math.max(0, start), LAST_MS);
+		const times = [first, Math.min(Math.max(end, first + 1000), LAST_MS)].map((ms) => new Date(ms).toISOString());
+		go({ range: null, from: times[0], until: times[1] });
+	}
+	function toggle(label) {
+		if (!chart.hidden.delete(label)) chart.hidden.add(label);
+		parameters.hide = chart.hidden.size ? JSON.stringify([...chart.hidden]) : null;
+		history.replaceState(null, "", address("chart", parameters));
+		ranges.replaceChildren(...links().children);
+		chart.draw();
+	}
+	const hidden = list(parameters.hide);
+	const chart = new Chart({ title, lines, unit, zoom, toggle, hidden }, RANGES.get(range) ?? { from, until });
+	const links = () => rangeLinks("chart", { ...parameters, range, from: null, until: null });
+	const ranges = links();
+	/** A button that moves both ends of the range by multiples of its length. */
+	const move = (label, start, end) =>
+		button(label, () => {
+			const length = chart.until - chart.from;
+			zoom(chart.from + start * length, chart.until + end * length);
+		});
+	await keepLive(() => [chart], signal)();
+	return [
+		heading(
+			text(title),
+			csvButton(() => [chart]),
+			mayEverywhere("admin") && alarmButton(chart, lines[0].query),
+			!parameters.lines && addToDashboard({ title, unit, query: chart.series[0].query }),
+		),
+		row(ranges, move("Earlier", -0.5, -0.5), move("Later", 0.5, 0.5), move("Zoom out", -0.5, 0.5)),
+		chart.element,
+		settings(chart, parameters.lines ? null : query, go),
+		hint("Drag across the chart to zoom in. A pattern such as `room-*` draws a line for each stream."),
+	];
+}
+
+function alarmButton(chart, { stream, stream_pattern, type, field }) {
+	return button("Make an alarm", () => {
+		const [{ states, lines }] = chart.series;
+		const equals = states ? lines[0]?.points.at(-1)?.last : null;
+		askForAlarm(() => {}, null, { stream: stream ?? stream_pattern, types: type, field, equals });
+	});
+}
+
+/** The form for the range, and for the streams and the field of `query` if there is one. */
+function settings(chart, query, go) {
+	const shown = { from: chart.from, until: chart.until };
+	const time = (label, name) =>
+		field(label, name, { type: "datetime-local", step: 1, required: true, value: local(shown[name]) });
+	const streams = query?.stream ?? query?.stream_pattern ?? "*";
+	function show(typed) {
+		// An unchanged time keeps its instant, since the hour at the end of daylight saving time occurs twice.
+		const instant = (name) => (Date.parse(typed[name]) === Date.parse(local(shown[name])) ? shown[name] : typed[name]);
+		const [from, until] = ["from", "until"].map((name) => new Date(instant(name)));
+		if (!(from < until)) throw new Error("From must be earlier than To.");
+		const changes = { field: typed.field };
+		if (instant("from") !== shown.from || instant("until") !== shown.until)
+			Object.assign(changes, { range: null, from: from.toISOString(), until: until.toISOString() });
+		if (query && typed.field !== query.field) Object.assign(changes, { title: null, unit: null });
+		if (query && typed.streams !== streams) {
+			Object.assign(changes, { title: null, stream: null, stream_pattern: null });
+			changes[/[*?]/.test(typed.streams) ? "stream_pattern" : "stream"] = typed.streams;
+		}
+		go(changes);
+	}
+	const source = query && [
+		field("Stream or pattern", "streams", { required: true, value: streams }),
+		field("Field", "field", { required: true, value: query.field }),
+	];
+	const element = form([source, time("From", "from"), time("To", "until")], "Show", show);
+	element.className = "card filters";
+	return element;
+}
