@@ -14,6 +14,7 @@ from shoal.alarms.rules import AlarmRule, ValueCondition, at_level_2, check_leve
 from shoal.alarms.state import AlarmState, decode, encode
 from shoal.alarms.views import Alarm, AlarmList
 from shoal.base.clock import Clock
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
@@ -57,9 +58,7 @@ class StoreAlarms:
     async def close(self) -> None:
         """Stop evaluating and delivering."""
         self._closed = True
-        for task in self._tasks.values():
-            task.cancel()
-        await asyncio.gather(*self._tasks.values(), return_exceptions=True)  # `_ended` reports errors
+        await cancel_and_wait(*self._tasks.values())  # `_ended` reports errors
 
     def list(self) -> AlarmList:
         """Return all alarms, in a form that clients at feature level 2 can read."""

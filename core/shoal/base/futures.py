@@ -1,9 +1,9 @@
-"""Completes futures whose waiter may have been cancelled."""
+"""Completes futures whose waiter may have been cancelled, and starts and stops tasks."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any
 
 
@@ -28,3 +28,38 @@ async def uninterrupted(work: Coroutine[Any, Any, None]) -> None:
     except asyncio.CancelledError:
         await asyncio.wait({task})
         raise
+
+
+async def cancel_and_wait(*tasks: asyncio.Future[Any]) -> None:
+    """Cancel the tasks, and wait until they have ended. Their results and errors are discarded."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+class BackgroundTasks:
+    """Tasks that nobody awaits. If one of them fails, `on_error` is called with its error."""
+
+    def __init__(self, on_error: Callable[[BaseException], None]) -> None:
+        self._on_error = on_error
+        self._running: set[asyncio.Task[None]] = set()
+
+    def start(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in a new task."""
+        task = asyncio.create_task(work)
+        self._running.add(task)
+        task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        """Cancel the tasks without waiting for them."""
+        for task in self._running:
+            task.cancel()
+
+    async def close(self) -> None:
+        """Cancel the tasks, and wait until they have ended."""
+        await cancel_and_wait(*self._running)
+
+    def _on_done(self, task: asyncio.Task[None]) -> None:
+        self._running.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            self._on_error(error)

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import DiskFull, ShoalError, TransferRefused
 from shoal.node.node import Node
 from shoal.storage.disk.workers import Worker, run_job
@@ -227,9 +228,7 @@ class CatchUp:
         tasks = [task for _, task in self._sending.values()]
         if self._receiving is not None:
             tasks.append(self._receiving)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
         if self._importer is not None and self._node.install is None:
             await run_job(self._thread(), self._importer.close)
         if self._worker is not None:

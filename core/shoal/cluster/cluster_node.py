@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self
@@ -17,6 +17,7 @@ import msgspec
 
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
+from shoal.base.futures import BackgroundTasks
 from shoal.cluster.bootstrap import Candidate
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp, CopyMessage
@@ -79,8 +80,7 @@ class ClusterNode:
         self._identity = identity
         self.keys = KeyWatch(identity_files(tls_dir), partial(load_identity, tls_dir), self._use_identity)
         self._driver = node.driver
-        self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
         self._reconciling: asyncio.Task[None] | None = None
         self.must_reopen = asyncio.Event()
@@ -159,7 +159,7 @@ class ClusterNode:
         self._identity = self.members.identity = identity
 
     def _begin_group(self, members: Sequence[Member]) -> None:
-        self._run(self._driver.begin_group(members, self.node.random))
+        self._tasks.start(self._driver.begin_group(members, self.node.random))
 
     # -- opening ---------------------------------------------------------------------------------
 
@@ -224,10 +224,10 @@ class ClusterNode:
             )
             await self._bootstrap.begin(own, self.config.begins_with)
         self._on_change()
-        self._run(self._tick())
-        self._run(self._follow_interfaces(find_addresses))
-        self._run(self._tokens.run())
-        self._run(self.keys.run())
+        self._tasks.start(self._tick())
+        self._tasks.start(self._follow_interfaces(find_addresses))
+        self._tasks.start(self._tokens.run())
+        self._tasks.start(self.keys.run())
 
     async def __aenter__(self) -> Self:
         """Return this node."""
@@ -240,8 +240,7 @@ class ClusterNode:
     async def close(self) -> None:
         """Transfer leadership, finish pending requests, and close everything."""
         await self._driver.hand_over(HAND_OVER_S)
-        for work in self._tasks:
-            work.cancel()
+        self._tasks.cancel()
         if self._reconciling is not None:
             self._reconciling.cancel()
         if self._enroller is not None:
@@ -369,7 +368,7 @@ class ClusterNode:
             self._probe_for_peers()
             self._announce_changes()
             if self._driver.serves and (self._reconciling is None or self._reconciling.done()):
-                self._reconciling = self._loop.create_task(self.members.reconcile())
+                self._reconciling = asyncio.create_task(self.members.reconcile())
 
     def _measure(self) -> None:
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]
@@ -425,19 +424,6 @@ class ClusterNode:
     def _on_change(self) -> None:
         self._dial()
         self.transport.recheck()
-
-    def _run(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start an essential background task. If the task fails, the node stops."""
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_work_done)
-        return task
-
-    def _on_work_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
-            self.node.fail(error)
 
     # -- shoal.http.protocol.context.ServedCluster --------------------------------------------------------
 

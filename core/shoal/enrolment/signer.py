@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.base.clock import Clock
+from shoal.base.futures import cancel_and_wait
 from shoal.enrolment.join_tokens import JoinToken, JoinTokens
 from shoal.enrolment.messages import (
     ENROLMENT_VERSION,
@@ -82,10 +83,7 @@ class Enroller:
 
     async def close(self) -> None:
         """Cancel all enrolments in progress, and the task that counts down the tokens' lifetimes."""
-        tasks = {self._ageing, *self._serving}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(self._ageing, *self._serving)
 
     # -- one node -------------------------------------------------------------------------------
 

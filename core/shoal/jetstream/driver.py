@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -14,7 +14,7 @@ from nats import errors
 from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 
-from shoal.base.futures import resolve
+from shoal.base.futures import BackgroundTasks, resolve
 from shoal.base.text import escape_lines
 from shoal.consensus.pending import Proposals, ReadRequests
 from shoal.consensus.ports import Log, NoPeers, Peers
@@ -115,7 +115,7 @@ class JetStreamDriver:
         self._proposals = Proposals()
         self._reads = ReadRequests(self._ask_read)
         self._subscriptions: list[Subscription] = []
-        self._tasks: set[asyncio.Task[Any]] = set()
+        self._tasks = BackgroundTasks(self._fail)
         self._asking: set[asyncio.Task[int]] = set()
         self._waiting: set[asyncio.Future[Proposed | BaseException]] = set()
         self._running = self._performing = self._barrier_scheduled = False
@@ -164,19 +164,20 @@ class JetStreamDriver:
     def start(self) -> None:
         """Begin to follow the stream, and to claim a term if there is no leader."""
         self._running = True
-        self._spawn(self._watch_stream())
-        self._spawn(self._keep_ticking())
+        self._tasks.start(self._watch_stream())
+        self._tasks.start(self._keep_ticking())
 
     def stop(self) -> None:
         """Stop all work. Reads raise NoLeader, and pending proposals get no result."""
         self._running = False
-        for task in (*self._tasks, *self._asking):
+        self._tasks.cancel()
+        for task in self._asking:
             task.cancel()
         self._reads.fail_all()
         for future in self._waiting:
             resolve(future, Timeout("the node stopped before the entry was committed", outcome="unknown"))
         while self._subscriptions:
-            self._spawn(_unsubscribe(self._subscriptions.pop()))
+            self._tasks.start(_unsubscribe(self._subscriptions.pop()))
 
     # -- state -----------------------------------------------------------------------------------
 
@@ -381,7 +382,7 @@ class JetStreamDriver:
     def _on_read_request(self, message: Msg, now_ms: int) -> None:
         if message.reply:
             self._log.read(
-                lambda index: self._spawn(self._send(message.reply, b"%d" % index)),
+                lambda index: self._tasks.start(self._send(message.reply, b"%d" % index)),
                 now_ms,
                 confirmed=message.data != b"lease",
             )
@@ -439,7 +440,7 @@ class JetStreamDriver:
     def _perform(self, action: Action) -> None:
         match action:
             case Publish():
-                self._spawn(self._publish(action))
+                self._tasks.start(self._publish(action))
             case Outcome(done, Proposed(index, term)):
                 self._proposals.add(index, term, done)
             case Outcome(done, error):
@@ -458,9 +459,9 @@ class JetStreamDriver:
                     {"seq": sequence, "next_by_subj": f"{self._names.log}.*", **_FETCH}
                 )
                 subject = f"{self._names.api}.DIRECT.GET.{self._names.stream}"
-                self._spawn(self._send(subject, request, f"{self._inbox}.fetch.{sequence}"))
+                self._tasks.start(self._send(subject, request, f"{self._inbox}.fetch.{sequence}"))
             case Heartbeat():
-                self._spawn(self._send(self._names.beat, msgspec.msgpack.encode(action)))
+                self._tasks.start(self._send(self._names.beat, msgspec.msgpack.encode(action)))
 
     async def _publish(self, action: Publish) -> None:
         record, names = action.record, self._names
@@ -485,16 +486,6 @@ class JetStreamDriver:
     async def _send(self, subject: str, body: bytes, reply: str = "") -> None:
         with suppress(errors.Error):  # NATS may lose any of these messages, so each is repeated if necessary
             await self._client.publish(subject, body, reply)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._finished)
-
-    def _finished(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._fail(error)
 
     def _fail(self, error: BaseException) -> None:
         self.stop()

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, Final, NoReturn, Self
 
 from shoal.base.clock import Clock
+from shoal.base.futures import BackgroundTasks
 from shoal.cluster.token_sync import TokenSync
 from shoal.config import Config
 from shoal.errors import InvalidRequest, NoLeader, ShoalError, Unavailable
@@ -52,7 +53,8 @@ class JetStreamNode:
         self._checks = checks
         self._id = driver.own.node_id
         self._url = ""
-        self._tasks: list[asyncio.Future[None]] = []
+        self._tasks = BackgroundTasks(node.fail)
+        self._messaging = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
         self._led = False
         self._target = (0, node.clock.monotonic_ms())
@@ -109,19 +111,10 @@ class JetStreamNode:
         elif url:
             self._url = next(iter(await asyncio.to_thread(reachable_urls, url)), "")
         await self.peers.listen()
-        for work in (self.peers.run, self._tick, self._share_tokens, self._checks.run, self._copies.run):
-            self._run(work())
+        self._messaging.start(self.peers.run())
+        for work in (self._tick, self._share_tokens, self._checks.run, self._copies.run):
+            self._tasks.start(work())
         await _until(lambda: self.obstacle() is None or self.node.failed.done(), START_S)
-
-    def _run(self, work: Awaitable[None]) -> None:
-        """Start an essential background task. If the task fails, the node stops."""
-
-        def on_done(task: asyncio.Future[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self.node.fail(error)
-
-        self._tasks.append(asyncio.ensure_future(work))
-        self._tasks[-1].add_done_callback(on_done)
 
     async def __aenter__(self) -> Self:
         """Return this node."""
@@ -136,9 +129,9 @@ class JetStreamNode:
         async with AsyncExitStack() as stack:
             stack.push_async_callback(self._connection.close)
             stack.push_async_callback(self.peers.leave)
-            stack.push_async_callback(_cancel, self._tasks[:1])  # pending requests still need their messages
+            stack.push_async_callback(self._messaging.close)  # pending requests still need their messages
             stack.push_async_callback(self.node.close)
-            await _cancel(self._tasks[1:])
+            await self._tasks.close()
             await self._driver.hand_over(HAND_OVER_S, next(iter(self._successors()), None))
 
     # -- the other nodes -------------------------------------------------------------------------
@@ -371,9 +364,3 @@ async def _until(condition: Callable[[], bool], timeout_s: float | None) -> None
         async with asyncio.timeout(timeout_s):
             while not condition():  # noqa: ASYNC110 - the conditions have no common event
                 await asyncio.sleep(POLL_S)
-
-
-async def _cancel(tasks: list[asyncio.Future[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)  # `_run` has reported any error

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Final
 
 from shoal.base.address import join_address
+from shoal.base.futures import cancel_and_wait
 from shoal.peers.link import FAREWELL_S, Link
 from shoal.system.listening import take_address
 
@@ -76,9 +77,7 @@ class Acceptor:
             asyncio.get_running_loop().remove_reader(listening)
             listening.close()
         self._sockets.clear()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _accept(self, listening: socket.socket) -> None:
         """Accept a connection. This is not done in a task, whose cancellation could leak the socket."""

@@ -8,6 +8,7 @@ import signal
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import Unavailable
 from shoal_host.local.children import poll
 from shoal_host.local.cluster_layout import Options, Place, cluster_options
@@ -49,9 +50,7 @@ class LocalCluster:
             for started in asyncio.as_completed(starting):
                 await started
         except BaseException:
-            for task in starting:
-                task.cancel()
-            await asyncio.gather(*starting, return_exceptions=True)
+            await cancel_and_wait(*starting)
             raise
 
     async def leader(self) -> str | None:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from shoal.base.futures import cancel_and_wait
 from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
@@ -220,9 +221,7 @@ class _SingleNode:
             if await self._unless_stopped(ended):
                 raise Died(node.child, ended.result())
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
     async def _unless_stopped(self, task: asyncio.Task[LocalNode] | asyncio.Task[int]) -> bool:
         """Wait for `task` or a signal. If the signal comes first, cancel the task and return false."""

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import ConfigError, ShoalError
 from shoal.system.safe_output import forget_unprinted
 from shoal_host.local.agent import LocalAgent, show_readings
@@ -116,9 +117,7 @@ async def _run(
         extra += [asyncio.create_task(_report_exit(server)) for server in servers]
         await stopping
     finally:
-        for task in (starting, *extra):
-            task.cancel()
-        await asyncio.gather(starting, *extra, return_exceptions=True)
+        await cancel_and_wait(starting, *extra)
         if agent is not None:
             await agent.stop()
         await cluster.stop()
