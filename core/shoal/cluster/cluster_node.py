@@ -349,9 +349,6 @@ class ClusterNode:
 
     # -- time ------------------------------------------------------------------------------------
 
-    def _now_ms(self) -> int:
-        return self.node.dependencies.clock.monotonic_ms()
-
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)

@@ -113,10 +113,6 @@ class MemberProcesses:
         self._known[node_id] = known
         return True
 
-    def keep_only(self, node_ids: Sequence[str]) -> None:
-        """Drop the records of all nodes that are not in `node_ids`."""
-        self._known = {node_id: instance for node_id, instance in self._known.items() if node_id in node_ids}
-
 
 def load_record(data_dir: Path) -> StartsRecord:
     """Load `MEMBER_STARTS_FILE`, or return an empty record if it is missing or damaged. Logs damage. Blocks."""

@@ -31,8 +31,6 @@ CUT_OFF_MS: Final = 3_000
 """A leader steps down if NATS has not returned its own heartbeats for this long."""
 STALLED_MS: Final = 10_000
 """A leader steps down if it cannot append for this long. NATS elects a leader for the stream in less time."""
-SHORTER_MS: Final = 30_000
-"""How long NATS may report a shorter stream before the node believes it. A deposed server does so briefly."""
 READ_MS: Final = 2_000
 RESEND_MS: Final = 500
 RETRY_MS: Final = 100

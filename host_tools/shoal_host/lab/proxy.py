@@ -26,11 +26,6 @@ class Direction:
         self._open = asyncio.Event()
         self._open.set()
 
-    @property
-    def is_cut(self) -> bool:
-        """Whether traffic is blocked."""
-        return not self._open.is_set()
-
     def cut(self) -> None:
         """Block the traffic."""
         self._open.clear()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -91,12 +91,6 @@ class Route(Generic[Q]):
     def paths(self) -> tuple[str, ...]:
         """The paths at which the route is served."""
         return (DEFAULT_PATH + self.path, STORE_PATH + self.path) if self.of_store else (self.path,)
-
-
-class RouteTable(Protocol):
-    """A module that defines routes."""
-
-    ROUTES: tuple[Route[Any], ...]
 
 
 @dataclass(slots=True)

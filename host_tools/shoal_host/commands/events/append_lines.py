@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -121,9 +121,9 @@ class LineAppends:
         The input is read on the calling thread between appends, so that Ctrl-C can interrupt a blocked read. Raises
         Interrupted or ShoalError, with a note on how many events were appended.
         """
-        connection = environment().connect(self._target)
+        connection = AsyncExitStack()
         with asyncio.Runner() as runner, LongWork("appending") as work:
-            store: Store = runner.run(_enter(connection))
+            store = runner.run(connection.enter_async_context(environment().connect(self._target)))
             try:
                 for batch in batches:
                     runner.run(self._take(store, batch))
@@ -138,7 +138,7 @@ class LineAppends:
             finally:
                 if self._row_ids is not None:
                     self._row_ids.close()
-                runner.run(_leave(connection))
+                runner.run(connection.aclose())
 
     async def _take(self, store: Store, batch: list[Record]) -> None:
         if self._row_ids is None:
@@ -260,12 +260,3 @@ def _lines(numbers: list[int] | int) -> str:
         return f"line {numbers}"
     first, last = numbers[0], numbers[-1]
     return f"line {first}" if first == last else f"lines {first} to {last}"
-
-
-async def _enter(connection: Any) -> Store:
-    store: Store = await connection.__aenter__()
-    return store
-
-
-async def _leave(connection: Any) -> None:
-    await connection.__aexit__(None, None, None)

@@ -92,7 +92,6 @@ async def test_a_cut_outwards_holds_what_is_sent_until_it_is_healed(link) -> Non
     writer.write(b"a")
     assert await receive(reader, 1) == b"a"
     link.out.cut()
-    assert link.out.is_cut
     writer.write(b"b")
     assert await silent(reader)
     assert link.echo.got == b"a"
