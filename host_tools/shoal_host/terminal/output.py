@@ -28,6 +28,14 @@ def print_json(value: Any) -> None:
     click.echo(json_document(value))
 
 
+def print_result(document: Any, *lines: str, as_json: bool) -> None:
+    """Print a command's result: `document` with --json, and otherwise `lines` with control characters escaped."""
+    if as_json:
+        print_json(document)
+    else:
+        click.echo("\n".join(map(one_line, lines)))
+
+
 def appended_fields(result: Appended) -> dict[str, Any]:
     """Return the result of an append as a dict with the same fields as in the HTTP API."""
     return {

@@ -14,7 +14,7 @@ from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.commands.events.selection import type_option
 from shoal_host.terminal.exits import ERROR, one_line
-from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.output import note, print_json, print_result, print_table
 
 if TYPE_CHECKING:
     from shoal.alarms.views import Alarm
@@ -195,10 +195,7 @@ Example:
 def remove(target: Target, name: str, *, as_json: bool) -> None:
     """Remove the alarm NAME: it sends no further notification."""
     _with_alarms(target, lambda alarms: alarms.remove(name))
-    if as_json:
-        print_json({"name": name, "removed": True})
-    else:
-        click.echo(f"removed {one_line(name)}")
+    print_result({"name": name, "removed": True}, f"removed {name}", as_json=as_json)
 
 
 def _with_alarms(target: Target, use: Callable[[RemoteAlarms], Awaitable[T]]) -> T:

@@ -18,7 +18,7 @@ from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, on_jets
 from shoal_host.arguments.options import NAME, Target, target_options
 from shoal_host.commands.cluster.cluster_time import time
 from shoal_host.terminal.exits import UNAVAILABLE, one_line
-from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import agreed
 
 T = TypeVar("T")
@@ -89,7 +89,7 @@ def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
     Without NODE, the most up-to-date member is chosen. Writes wait for a moment, and nothing is lost.
     """
     view = _change(target, "transfer-leader", {"node_id": node}, lambda view: node in {None, view["leader"]})
-    _done(view, f"{view['leader'] or node or 'another node'} is now the leader", as_json=as_json)
+    print_result(view, f"{view['leader'] or node or 'another node'} is now the leader", as_json=as_json)
 
 
 @cluster.command(
@@ -138,7 +138,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
             if role == "learner"
             else "it votes when it has caught up"
         )
-        _done(view, f"{board} was added; {votes}", as_json=as_json)
+        print_result(view, f"{board} was added; {votes}", as_json=as_json)
         return
     from shoal_host.admin.adopt import adopt as copy_events
 
@@ -150,7 +150,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
         f"{adopt} was moved to {adopted.moved_to}; waiting for you to start {board} with an empty data directory"
     )
     view = with_cluster(target, lambda client: _add_when_discovered(client, board, body))
-    _done(view | {"adopted": adopted.fields()}, f"{board} is added", as_json=as_json)
+    print_result(view | {"adopted": adopted.fields()}, f"{board} is added", as_json=as_json)
 
 
 async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str, Any]) -> View:
@@ -185,7 +185,7 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
     start it and add it.
     """
     view = _change(target, "leave", {"node_id": node}, lambda view: node not in _names(view))
-    _done(view, f"{node} is no longer a member", as_json=as_json)
+    print_result(view, f"{node} is no longer a member", as_json=as_json)
 
 
 @cluster.command(
@@ -199,7 +199,7 @@ Example:
 def promote(node: str, *, target: Target, as_json: bool) -> None:
     """Turn a learner into a voting member."""
     view = _change(target, "promote", {"node_id": node}, lambda view: node in _names(view, voting=True))
-    _done(view, f"{node} is now a voter", as_json=as_json)
+    print_result(view, f"{node} is now a voter", as_json=as_json)
 
 
 @cluster.command(
@@ -219,7 +219,7 @@ def accept(node: str, *, target: Target, as_json: bool) -> None:
     """
     view = _change(target, "accept", {"node_id": node}, lambda view: node in _names(view))
     text = f"{node} is an active member again. Its previous board must never run again with the old data"
-    _done(view, text, as_json=as_json)
+    print_result(view, text, as_json=as_json)
 
 
 @cluster.command(
@@ -271,7 +271,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     text = (
         f"{node_id} continues alone from log entry {view['last_index']}; wipe the other nodes, then add them"
     )
-    _done(done, text, as_json=as_json)
+    print_result(done, text, as_json=as_json)
 
 
 @cluster.command(
@@ -295,7 +295,7 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     """
     level = with_cluster(target, lambda client: client.feature_level())
     if level["confirmed"] == level["latest"]:
-        _done(
+        print_result(
             level,
             f"nothing to confirm: the data is at feature level {level['latest']}, the latest",
             as_json=as_json,
@@ -308,7 +308,7 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     if not yes and not agreed("Confirm?"):
         raise InvalidRequest("nothing was changed; in a script, pass --yes", pointer="--yes")
     done = with_cluster(target, lambda client: client.confirm(level["latest"]))
-    _done(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
+    print_result(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
 
 
 def _what_is_confirmed(level: dict[str, Any]) -> list[str]:
@@ -371,13 +371,6 @@ def _summary(view: View) -> str:
         f"cluster {view['cluster_id']}, leader {view['leader'] or 'none'}, term {view['term']}; "
         f"quorum: {quorum['size']} needed, {quorum['alive']} alive, {may}"
     )
-
-
-def _done(view: View, text: str, *, as_json: bool) -> None:
-    if as_json:
-        print_json(view)
-    else:
-        click.echo(one_line(text))
 
 
 def _names(view: View, *, voting: bool = False) -> set[str]:

@@ -15,7 +15,7 @@ from shoal_host.admin.cluster_client import ClusterClient, View, with_cluster
 from shoal_host.admin.time_corrections import EventRange, Shift, TimeSpan, at_positions, of_time, shown_shift
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.terminal.exits import one_line
-from shoal_host.terminal.output import local_time, note, print_json, print_table
+from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import agreed
 
 _COLUMNS: Final = ("id", "time", "source", "known by", "ahead")
@@ -84,7 +84,7 @@ def time(
         )
     if take_back is not None:
         with_cluster(target, lambda client: client.take_back(target.store, take_back))
-        _done({"taken_back": take_back}, f"correction {take_back} is undone", as_json=as_json)
+        print_result({"taken_back": take_back}, f"correction {take_back} is undone", as_json=as_json)
     elif asked[1]:
         if shift is None or (events_of is None) == (from_position is None):
             raise InvalidRequest("a correction needs --shift, and either --events-of or --from-position")
@@ -110,16 +110,9 @@ def _correct(event_range: EventRange, shift_us: int, target: Target, *, yes: boo
         "shift_us": shift_us,
     }
     done = with_cluster(target, lambda client: client.correct(target.store, wanted))
-    _done(
+    print_result(
         done, f"corrected; shoal cluster time --take-back {done['id']} undoes the correction", as_json=as_json
     )
-
-
-def _done(document: dict[str, Any], text: str, *, as_json: bool) -> None:
-    if as_json:
-        print_json(document)
-    else:
-        click.echo(one_line(text))
 
 
 # -- showing the time ----------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from shoal.store.transfer.importing import Import
 from shoal_host.arguments.amounts import SIZES_BYTES, Amount
 from shoal_host.arguments.options import Target, environment, target_options
 from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
-from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import LongWork
 from shoal_host.terminal.signals import run_until_signalled
 
@@ -80,10 +80,7 @@ def import_files(
             return job
 
     job = run_until_signalled(run())
-    if as_json:
-        print_json(_counts(job))
-    else:
-        click.echo(_summary(job))
+    print_result(_counts(job), _summary(job), as_json=as_json)
 
 
 async def _import_all(job: Import, files: tuple[Path, ...], max_size: int) -> None:

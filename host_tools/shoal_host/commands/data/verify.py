@@ -11,7 +11,7 @@ import msgspec
 from shoal_host.arguments.options import data_dir_option, json_option
 from shoal_host.local.data_dir import require_board
 from shoal_host.terminal.exits import DAMAGED, one_line
-from shoal_host.terminal.output import print_json
+from shoal_host.terminal.output import print_json, print_result
 from shoal_host.terminal.progress import LongWork
 
 
@@ -90,10 +90,9 @@ def _verify_file(path: Path, key: str | None, *, as_json: bool) -> None:
         verdict = (
             "the file is complete and matches its checksums. No signature was checked: pass --key for that"
         )
-    if as_json:
-        print_json({"ok": True, "file": str(path), "signed": key is not None})
-    else:
-        click.echo(one_line(f"{path}: {verdict}"))
+    print_result(
+        {"ok": True, "file": str(path), "signed": key is not None}, f"{path}: {verdict}", as_json=as_json
+    )
 
 
 def _advice(data_dir: Path) -> str:

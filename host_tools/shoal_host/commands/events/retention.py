@@ -15,7 +15,7 @@ from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, MinutesNoticed
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.terminal.exits import Failure, visible
-from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import agreed
 from shoal_host.terminal.reading_line import human_bytes
 
@@ -210,7 +210,4 @@ Example:
 def remove(target: Target, name: str, *, as_json: bool) -> None:
     """Remove the policy NAME: its streams keep their events from now on."""
     with_store(target, lambda store: store.retention.remove(name))
-    if as_json:
-        print_json({"name": name, "removed": True})
-    else:
-        click.echo(f"removed {visible(name)}")
+    print_result({"name": name, "removed": True}, f"removed {visible(name)}", as_json=as_json)

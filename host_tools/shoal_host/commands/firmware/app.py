@@ -14,7 +14,7 @@ from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.device_output import describe_service, print_log
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.terminal.exits import Failure, one_line
-from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.output import note, print_json, print_result
 from shoal_host.terminal.progress import LongWork
 
 
@@ -115,7 +115,4 @@ def logs(*, follow: bool, target: Target, as_json: bool) -> None:
 def remove(*, home: bool, target: Target, as_json: bool) -> None:
     """Stop and remove the program. Its events are kept."""
     with_device(target, lambda client: client.change("DELETE", "/app", home=str(home).lower()))
-    if as_json:
-        print_json({"removed": True})
-    else:
-        click.echo("The board has no program now.")
+    print_result({"removed": True}, "The board has no program now.", as_json=as_json)

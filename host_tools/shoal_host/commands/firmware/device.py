@@ -10,8 +10,7 @@ from shoal.firmware.device import DeviceStatus
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.device_output import describe_service, print_log
 from shoal_host.arguments.options import NAME, Target, target_options
-from shoal_host.terminal.exits import one_line
-from shoal_host.terminal.output import local_time, print_json
+from shoal_host.terminal.output import local_time, print_result
 
 
 @click.group()
@@ -27,10 +26,7 @@ def device() -> None:
 def status(*, target: Target, as_json: bool) -> None:
     """Show a board's version, services, problems and resets."""
     found = with_device(target, DeviceClient.status)
-    if as_json:
-        print_json(found)
-    else:
-        click.echo("\n".join(map(one_line, _status_lines(found))))
+    print_result(found, *_status_lines(found), as_json=as_json)
 
 
 def _status_lines(found: DeviceStatus) -> Iterator[str]:
@@ -61,7 +57,4 @@ def logs(*, service: str, follow: bool, target: Target, as_json: bool) -> None:
 def reboot(*, target: Target, as_json: bool) -> None:
     """Stop a board's services and restart it."""
     with_device(target, lambda client: client.change("POST", "/reboot"))
-    if as_json:
-        print_json({"rebooting": True})
-    else:
-        click.echo("The board is restarting.")
+    print_result({"rebooting": True}, "The board is restarting.", as_json=as_json)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -26,7 +26,7 @@ from shoal_host.ota.rollout import roll_out
 from shoal_host.ota.single import SingleUpdate
 from shoal_host.ota.survey import device_status
 from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, one_line
-from shoal_host.terminal.output import note, print_json
+from shoal_host.terminal.output import note, print_result
 
 
 def _describe_update(name: str, update: UpdateStatus) -> str:
@@ -155,9 +155,8 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
             plan, _ = with_store(replace(target, urls=stores), read_plan)
     except ShoalError as error:
         note(one_line(f"the state of the latest rollout cannot be read: {error}"))
-    _show(
-        {"boards": boards, "rollout": plan}, [*lines, *(_plan_lines(plan) if plan else ())], as_json=as_json
-    )
+    lines += _plan_lines(plan) if plan else ()
+    print_result({"boards": boards, "rollout": plan}, *lines, as_json=as_json)
     if not all(isinstance(each, NotFound) for each in errors):
         click.get_current_context().exit(UNAVAILABLE)
 
@@ -236,18 +235,11 @@ def abort(*, target: Target, as_json: bool) -> None:
 
 def _show_board(found: DeviceStatus, *, as_json: bool, **figures: float) -> None:
     name, update = found.system.name, update_of(found)
-    _show({"name": name, "update": update, **figures}, [_describe_update(name, update)], as_json=as_json)
+    print_result({"name": name, "update": update, **figures}, _describe_update(name, update), as_json=as_json)
 
 
 def _show_plan(plan: Plan, *, as_json: bool) -> None:
-    _show(plan, _plan_lines(plan), as_json=as_json)
-
-
-def _show(document: object, lines: Iterable[str], *, as_json: bool) -> None:
-    if as_json:
-        print_json(document)
-    else:
-        click.echo("\n".join(map(one_line, lines)))
+    print_result(plan, *_plan_lines(plan), as_json=as_json)
 
 
 def _failure_lines(update: UpdateStatus, *, logs: bool) -> Iterator[str]:

@@ -11,7 +11,7 @@ import click
 from shoal.enrolment.join_tokens import LIFETIME_S, LIFETIME_S_MAX, JoinToken, JoinTokens
 from shoal_host.arguments.options import json_option
 from shoal_host.commands.security.ca_options import ca_dir_option, check_node_id
-from shoal_host.terminal.output import local_time, note, print_json, print_table
+from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 
 _MINUTES: Final = click.IntRange(5, LIFETIME_S_MAX // 60)
 
@@ -110,10 +110,7 @@ def revoke(token_id: str, *, ca_dir: Path, as_json: bool) -> None:
     A node that has already used it keeps its certificate.
     """
     kept = JoinTokens(ca_dir).revoke(token_id)
-    if as_json:
-        print_json(_token_fields(kept))
-    else:
-        click.echo(f"revoked {kept.id}")
+    print_result(_token_fields(kept), f"revoked {kept.id}", as_json=as_json)
 
 
 def _token_fields(kept: JoinToken) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from shoal_host.admin.token_progress import follow, other_nodes, shares_tokens
 from shoal_host.arguments.options import data_dir_option, json_option
 from shoal_host.local.data_dir import has_board, refuse_cluster
 from shoal_host.terminal.exits import UNAVAILABLE
-from shoal_host.terminal.output import local_time, note, print_json, print_table
+from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 
 _ROLES = click.Choice(get_args(Role))
 
@@ -152,10 +152,7 @@ def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -
             "that was the last token: all requests are refused until you create another"
             + _how_to_open(file, shared=shared)
         )
-    if as_json:
-        print_json(_fields(token))
-    else:
-        click.echo(f"revoked {token.id}")
+    print_result(_fields(token), f"revoked {token.id}", as_json=as_json)
     sys.stdout.flush()
     if shared and not follow(data_dir, token.id, made=False, patience_s=patience_s):
         note("nodes that have not received the revocation still accept the token until they are reachable")

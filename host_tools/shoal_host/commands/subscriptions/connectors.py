@@ -14,7 +14,7 @@ from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, one_line
-from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.output import note, print_json, print_result, print_table
 
 if TYPE_CHECKING:
     from shoal.client.connectors import RemoteConnectors
@@ -138,10 +138,7 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
         options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
         raise click.BadParameter(problem, param_hint=options.get(field, "URL")) from error
     made = _use(kind, target, lambda connectors: connectors.set(name, definition))
-    if as_json:
-        print_json(made)
-    else:
-        click.echo(one_line(f"{name}: {_describe(made)}"))
+    print_result(made, f"{name}: {_describe(made)}", as_json=as_json)
     if (failure := _use(kind, target, lambda connectors: connectors.test(name)).error) is not None:
         note(one_line(f"warning: {name} is saved and keeps trying, but does not work yet: {failure}"))
 
@@ -207,10 +204,7 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
     @target_options
     def test(target: Target, name: str, *, as_json: bool) -> None:
         result = _use(kind, target, lambda connectors: connectors.test(name))
-        if as_json:
-            print_json(result)
-        else:
-            click.echo(one_line(f"{result.target}: {result.error or 'ok'}"))
+        print_result(result, f"{result.target}: {result.error or 'ok'}", as_json=as_json)
         if result.error is not None:
             click.get_current_context().exit(ERROR)
 
@@ -219,10 +213,7 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
     @target_options
     def remove(target: Target, name: str, *, as_json: bool) -> None:
         _use(kind, target, lambda connectors: connectors.remove(name))
-        if as_json:
-            print_json({"name": name, "removed": True})
-        else:
-            click.echo(f"removed {one_line(name)}")
+        print_result({"name": name, "removed": True}, f"removed {name}", as_json=as_json)
 
 
 def _add_parked_command(original: click.Command, summary: str) -> None:

@@ -24,7 +24,7 @@ from shoal_host.arguments.options import NAME, Target, target_options, with_stor
 from shoal_host.commands.subscriptions.start_options import START
 from shoal_host.commands.subscriptions.watch import watch
 from shoal_host.terminal.exits import json_document, visible
-from shoal_host.terminal.output import brief_payload, local_time, note, print_json, print_table
+from shoal_host.terminal.output import brief_payload, local_time, note, print_json, print_result, print_table
 
 _OPTIONS: Final = SubscriptionOptions.__struct_fields__
 
@@ -136,10 +136,7 @@ def delete(target: Target, name: str, *, as_json: bool) -> None:
     Its consumers stop, and its list of parked events is dropped. All events stay in their streams.
     """
     with_store(target, lambda store: store.subscriptions.unsubscribe(name))
-    if as_json:
-        print_json({"name": name})
-    else:
-        click.echo(f"deleted the subscription {visible(name)}")
+    print_result({"name": name}, f"deleted the subscription {visible(name)}", as_json=as_json)
 
 
 @subscription.command(
@@ -254,10 +251,9 @@ def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
     TO is `beginning`, `end` or a position. Every later event is delivered again, and is no longer parked.
     """
     changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
-    if as_json:
-        print_json(_fields(changed))
-    else:
-        click.echo(f"{visible(name)} continues after position {changed.checkpoint}")
+    print_result(
+        _fields(changed), f"{visible(name)} continues after position {changed.checkpoint}", as_json=as_json
+    )
 
 
 def _fields(one: Subscription) -> dict[str, Any]:
