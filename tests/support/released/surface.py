@@ -9,7 +9,7 @@ arguments. A name that is not callable has the signature null.
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import inspect
 import json
 import re
@@ -30,6 +30,7 @@ MODULES = (
     *("shoal", "shoal.aggregator", "shoal.errors", "shoal.gateway", "shoal.store.api", "shoal.sync"),
     *("shoal.telemetry", "shoal.types", "shoal.testing", "shoal.clock"),
     *("shoal.accel.aggregate", "shoal.accel.filter", "shoal.accel.hash"),
+    *("shoal.accel.archive", "shoal.accel.crypto", "shoal.accel.graph"),
 )
 MARKS = {
     inspect.Parameter.POSITIONAL_ONLY: "/",
@@ -47,7 +48,7 @@ def offers() -> Offers:
 
 
 def _python() -> Iterator[tuple[str, Signature]]:
-    for name in MODULES:
+    for name in filter(importlib.util.find_spec, MODULES):  # An earlier release lacks the later modules.
         module = importlib.import_module(name)
         for public in getattr(module, "__all__", _own_names(module)):
             value = getattr(module, public)
