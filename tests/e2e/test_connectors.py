@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from shoal_host.group import main
+from shoal_host.terminal.exits import NOT_FOUND
 from tests.support.fixtures.cluster import PATIENCE_S
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import clean_environ, free_port
@@ -123,6 +124,15 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
         )
         assert "removed home" in await shoal(node, "input remove home")
         assert json.loads(await shoal(node, "input list --json")) == {"inputs": []}
+
+
+async def test_the_commands_for_parked_events_name_an_unknown_output(tmp_path):
+    async with running_node(tmp_path) as node:
+        expected = await shoal(node, "output test nobody", NOT_FOUND)
+        assert "there is no output 'nobody'" in expected
+        for command in ("parked", "replay", "skip"):
+            assert await shoal(node, f"output {command} nobody", NOT_FOUND) == expected
+        assert "no output" not in await shoal(node, "output parked nobody --store other", NOT_FOUND)
 
 
 async def test_a_node_without_connectors_loads_none_of_their_libraries(tmp_path):

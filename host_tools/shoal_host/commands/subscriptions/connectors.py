@@ -10,6 +10,7 @@ import click
 import msgspec
 
 from shoal.connectors.definitions import DEFINITIONS, Kind, server_of
+from shoal.errors import NotFound
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
@@ -218,17 +219,20 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
 
 def _add_parked_command(original: click.Command, summary: str) -> None:
     """Offer a command of `shoal subscription` for outputs, whose progress is a hidden subscription."""
-    name = click.Argument(
-        ["name"],
-        metavar="NAME",
-        type=NAME,
-        callback=lambda _context, _parameter, value: OUTPUT_PREFIX + value,
-    )
+
+    def run(name: str, **options: Any) -> None:
+        try:
+            click.get_current_context().invoke(original, name=OUTPUT_PREFIX + name, **options)
+        except NotFound as error:
+            if "subscription" not in error.facts:  # the store is missing
+                raise
+            raise NotFound(f"there is no output {name!r}: see `shoal output list`") from error
+
     output.add_command(
         click.Command(
             original.name,
-            callback=original.callback,
-            params=[name, *original.params[1:]],
+            callback=run,
+            params=original.params,
             help=summary,
             epilog=f"\b\nExample:\n  shoal output {original.name} central\n",
         )
