@@ -1,4 +1,4 @@
-"""Helpers that complete a future."""
+"""Helpers for futures and tasks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import gc
 
 import pytest
 
-from shoal.base.futures import fail, resolve
+from shoal.base.futures import BackgroundTasks, fail, resolve
 from shoal.errors import NoLeader
 
 
@@ -30,3 +30,24 @@ async def test_a_waiter_gets_the_error_and_later_results_are_ignored() -> None:
         late()
     with pytest.raises(NoLeader, match="it leads no more"):
         await future
+
+
+async def test_background_tasks_report_errors_but_not_their_cancellation() -> None:
+    errors: asyncio.Queue[BaseException] = asyncio.Queue()
+    tasks, error, cleaned_up = BackgroundTasks(errors.put_nowait), NoLeader(), asyncio.Event()
+
+    async def failing() -> None:
+        raise error
+
+    async def endless() -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cleaned_up.set()
+
+    tasks.start(endless())
+    tasks.start(failing())
+    assert await asyncio.wait_for(errors.get(), 10) is error
+    await tasks.close()
+    assert cleaned_up.is_set()
+    assert errors.empty()
