@@ -1,4 +1,4 @@
-"""The live charts."""
+"""The board's own readings."""
 
 from __future__ import annotations
 
@@ -12,21 +12,10 @@ from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
 from shoal_device.minutes import SUMMARISED, summarised
-from shoal_device.readings import MEASURED, Reading, Space, measured
+from shoal_device.readings import MEASURED
+from tests.support.farm import board_reading
 from tests.support.fixtures.page import card, check_view, fill, follow, press
 from tests.support.processes.shoald import clean_environ
-
-
-def reading(epoch_us: int, celsius: float) -> dict:
-    """Return a reading in which 2,000 bytes were received since the previous reading."""
-
-    def state(received: int) -> Reading:
-        disks, temperatures = {"/data": Space(1000, 420, 580)}, {"cpu": celsius}
-        return Reading(
-            celsius - 30, 0.4, 0, 0, 1000, 700, disks, 0, received * 9, received, 0, temperatures, 90
-        )
-
-    return measured(state(2000), state(0), epoch_us)
 
 
 def test_charts_appear_and_move_when_the_real_agent_starts(page, node) -> None:
@@ -47,19 +36,19 @@ def test_a_month_comes_from_summaries_and_keeps_a_peak(page, visit, store) -> No
     store.streams.append(
         "board-barn",
         ANY_VERSION,
-        [NewEvent(MEASURED, reading(*each), occurred_at=each[0]) for each in for_minute.items()],
+        [NewEvent(MEASURED, board_reading(*each), occurred_at=each[0]) for each in for_minute.items()],
     )
     summaries = []
     for hours in (*range(700, 400, -1), *range(300, 0, -1)):
         at_us, usual = now_us - hours * 3_600_000_000, round(45 + 6 * math.sin(hours / 15), 1)
-        minute = [reading(at_us, 88 if hours == 500 else usual + 2), reading(at_us, usual)]
+        minute = [board_reading(at_us, 88 if hours == 500 else usual + 2), board_reading(at_us, usual)]
         summaries.append(NewEvent(SUMMARISED, summarised(minute), occurred_at=at_us))
     store.streams.append("board-barn-minutes", ANY_VERSION, summaries)
-    visit("now")
+    visit("now?range=10 min")
     temperature = card(page, "Temperature of cpu")
     expect(temperature).to_contain_text("Lowest 41 °C, highest 49 °C")
     expect(card(page, "Network")).to_contain_text("in 1 kB/s")
-    temperature.get_by_role("img").press("ArrowLeft")
+    temperature.locator("[role=img]").press("ArrowLeft")
     expect(temperature).to_contain_text("+05:30: 46.3 °C")
     follow(page, "Month")
     expect(temperature).to_contain_text("Lowest 39 °C, highest 88 °C")
@@ -69,30 +58,60 @@ def test_a_month_comes_from_summaries_and_keeps_a_peak(page, visit, store) -> No
     check_view(page, "now")
 
 
-def test_any_number_can_be_pinned_and_follows_its_own_stream(page, visit, store) -> None:
-    def weigh(stream: str, kilograms: float) -> None:
-        store.streams.append(stream, ANY_VERSION, [NewEvent("weighed", {"scale/1": {"net.kg": kilograms}})])
+def test_only_the_agents_streams_feed_the_boards_charts(page, visit, store) -> None:
+    for stream, celsius in (("board-barn", 50), ("board-attic", 60), ("hive", 99)):
+        store.streams.append(stream, ANY_VERSION, [NewEvent(MEASURED, board_reading(0, celsius))])
+    store.streams.append("board-room", ANY_VERSION, [NewEvent("counted", {"people": 4})])
+    visit("now")
+    temperature = card(page, "Temperature of cpu").locator("strong")
+    expect(temperature).to_have_text("50 °C")
+    expect(page.locator(".sensors h2")).to_have_text(["board-room", "hive"])
+    boards = page.get_by_label("Board", exact=True)
+    expect(boards.locator("option")).to_have_text(["attic", "barn"])
+    boards.select_option("attic")
+    expect(temperature).to_have_text("60 °C")
+    visit("now?board=hive")
+    expect(temperature).to_have_text("50 °C")
 
-    weigh("hive", 31.5)
-    visit("event?stream=hive&version=0")
-    press(page, "Pin a chart")
-    fill(page, {"Unit": "kg"})
-    press(page, "Pin")
+
+def test_the_boards_section_stays_closed_and_then_reads_no_series(page, visit, store) -> None:
+    store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, board_reading(0, 50))])
+    visit("now")
+    temperature = card(page, "Temperature of cpu").locator("strong")
+    page.get_by_text("The board", exact=True).click()
+    page.wait_for_function("() => Object.values(localStorage).includes('closed')")
     page.reload()
-    chart = card(page, "hive: scale/1 net.kg")
-    expect(chart.locator("strong")).to_have_text("31.5 kg")
-    # The page reloads the series when its live connection opens, and may get the first weight that way. Only the second
-    # weight is sure to arrive live.
-    for kilograms in (32, 33):
-        weigh("other", 99)
-        weigh("hive", kilograms)
-        expect(chart).to_contain_text(f"Lowest 31.5 kg, highest {kilograms} kg")
-    press(chart, "Unpin")
-    expect(chart).to_have_count(0)
+    urls = []
+    page.on("request", lambda request: urls.append(request.url))
+    store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, board_reading(1, 51))])
+    store.streams.append("hive", ANY_VERSION, [NewEvent("weighed", {"kilograms": 31.5})])
+    expect(card(page, "hive").locator("strong")).to_have_text("31.5")
+    expect(temperature).to_be_hidden()
+    assert [url for url in urls if "series?stream=board-" in url] == []
+    page.get_by_text("The board", exact=True).click()
+    expect(temperature).to_have_text("51 °C")
+
+
+def test_the_events_view_hides_the_boards_readings_unless_asked(page, visit, store) -> None:
+    store.streams.append("board-room", ANY_VERSION, [NewEvent("booked", {})])
+    store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, board_reading(0, 50))] * 900)
+    visit("events")
+    types = page.locator("td[data-label=Type]")
+    expect(types).to_have_text(["booked"])
+    store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, board_reading(0, 50))])
+    store.streams.append("door", ANY_VERSION, [NewEvent("opened", {})])
+    expect(types).to_have_text(["opened", "booked"])
+    follow(page, "Show the board's readings")
+    expect(types).to_have_text(["opened"] + [MEASURED] * 24)
+    follow(page, "Hide the board's readings")
+    expect(types).to_have_text(["opened", "booked"])
+    fill(page, {"Stream": "board-barn"})
+    press(page, "Search")
+    expect(types).to_have_text([MEASURED] * 25)
 
 
 def test_charts_follow_the_clock_of_the_node_when_the_browser_clock_differs(page, visit, store) -> None:
-    store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, reading(0, 50))])
+    store.streams.append("board-barn", ANY_VERSION, [NewEvent(MEASURED, board_reading(0, 50))])
     page.clock.set_system_time(time.time() + 5 * 86_400)
     visit("now")
     expect(page.locator("#status")).to_contain_text("is 5 days behind this device's")

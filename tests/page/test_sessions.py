@@ -66,7 +66,7 @@ def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_node,
         follow(page, view)
         expect(page.locator("h1")).to_have_text(view)
         expect(page.get_by_text("Loading…")).to_have_count(0)
-        assert set(page.locator("main button").all_inner_texts()) <= {"Pin a chart", "Search", "Pause"}
+        assert set(page.locator("main button").all_inner_texts()) <= {"Search", "Pause"}
     press(page, "Sign out")
     expect(page.locator("h1")).to_have_text("Sign in")
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from random import Random
 
 from shoal import ANY_VERSION, NewEvent
+from shoal_device.readings import Reading, Space, measured
 
 HOUR = 60
 DAY = 24 * HOUR
@@ -81,3 +82,15 @@ def record_hostile(store) -> None:
         for ago in every_five_minutes(HOUR)
     ]
     record(store, HOSTILE_STREAM, "<svg onload=alert(1)>", readings)
+
+
+def board_reading(epoch_us: int, celsius: float) -> dict:
+    """Return the data of a board's reading in which 2,000 bytes were received since the previous reading."""
+
+    def state(received: int) -> Reading:
+        disks, temperatures = {"/data": Space(1000, 420, 580)}, {"cpu": celsius}
+        return Reading(
+            celsius - 30, 0.4, 0, 0, 1000, 700, disks, 0, received * 9, received, 0, temperatures, 90
+        )
+
+    return measured(state(2000), state(0), epoch_us)

@@ -13,40 +13,40 @@ const RETRY_MS = 2000;
 const MOST_REQUESTS = 20;
 
 export const eventLink = (event) =>
-  link("event", { stream: event.stream_id, version: event.version }, text(event.event_type, 40));
+	link("event", { stream: event.stream_id, version: event.version }, text(event.event_type, 40));
 export const streamLink = (id) => link("stream", { id }, text(id, 40));
 
 export const EVENT_COLUMNS = {
-  Time: (event) => time(happenedMs(event)),
-  Type: eventLink,
-  Stream: (event) => streamLink(event.stream_id),
-  Version: (event) => number(event.version),
-  Data: (event) => h("code", { class: "excerpt" }, text(JSON.stringify(event.data) ?? event.data_content_type, 200)),
+	Time: (event) => time(happenedMs(event)),
+	Type: eventLink,
+	Stream: (event) => streamLink(event.stream_id),
+	Version: (event) => number(event.version),
+	Data: (event) => h("code", { class: "excerpt" }, text(JSON.stringify(event.data) ?? event.data_content_type, 200)),
 };
 
 /** The newest events after the position `known`. The node ends a search early, so this may take several requests. */
 async function readBackward(path, query, known) {
-  const found = { events: [], next: query.after };
-  for (let requests = 0; requests < MOST_REQUESTS; requests++) {
-    const page = await read(path, {
-      ...query,
-      after: found.next,
-      direction: "backward",
-      limit: PAGE_EVENTS - found.events.length,
-    });
-    found.events.push(...page.events.filter((event) => event.position > known));
-    found.head ??= page.head;
-    found.next = page.next;
-    if (found.events.length === PAGE_EVENTS || found.next <= known + 1) break;
-  }
-  return found;
+	const found = { events: [], next: query.after };
+	for (let requests = 0; requests < MOST_REQUESTS; requests++) {
+		const page = await read(path, {
+			...query,
+			after: found.next,
+			direction: "backward",
+			limit: PAGE_EVENTS - found.events.length,
+		});
+		found.events.push(...page.events.filter((event) => event.position > known));
+		found.head ??= page.head;
+		found.next = page.next;
+		if (found.events.length === PAGE_EVENTS || found.next <= known + 1) break;
+	}
+	return found;
 }
 
 /** As readBackward, but usually with one request that returns only what is new. */
 async function readSince(path, query, known) {
-  const page = known > 0 && (await read(path, { ...query, after: known, limit: PAGE_EVENTS }));
-  if (!page || page.next < page.head) return readBackward(path, query, known);
-  return { events: page.events.reverse(), head: page.head, next: known + 1 };
+	const page = known > 0 && (await read(path, { ...query, after: known, limit: PAGE_EVENTS }));
+	if (!page || page.next < page.head) return readBackward(path, query, known);
+	return { events: page.events.reverse(), head: page.head, next: known + 1 };
 }
 
 /**
@@ -54,48 +54,48 @@ async function readSince(path, query, known) {
  * `olderLink` makes the link to the events before a position, and `empty` explains what to do if there are none.
  */
 export function eventList({ path, query, olderLink, empty }, signal) {
-  const element = table(EVENT_COLUMNS, []);
-  const [body] = element.tBodies;
-  const footer = stack(hint("Searching…"));
-  // The table shows all matches from position `next` to `head`.
-  let [positions, head, next] = [[], 0, 0];
-  let paused = false;
+	const element = table(EVENT_COLUMNS, []);
+	const [body] = element.tBodies;
+	const footer = stack(hint("Searching…"));
+	// The table shows all matches from position `next` to `head`.
+	let [positions, head, next] = [[], 0, 0];
+	let paused = false;
 
-  function show(page) {
-    const continues = head > 0 && page.next <= head + 1;
-    if (!continues) [positions, next] = [[], page.next];
-    head = page.head;
-    positions.unshift(...page.events.map((event) => event.position));
-    if (positions.splice(PAGE_EVENTS).length) next = positions.at(-1);
-    body.prepend(...tableRows(EVENT_COLUMNS, page.events));
-    while (body.rows.length > positions.length) body.deleteRow(-1);
-  }
+	function show(page) {
+		const continues = head > 0 && page.next <= head + 1;
+		if (!continues) [positions, next] = [[], page.next];
+		head = page.head;
+		positions.unshift(...page.events.map((event) => event.position));
+		if (positions.splice(PAGE_EVENTS).length) next = positions.at(-1);
+		body.prepend(...tableRows(EVENT_COLUMNS, page.events));
+		while (body.rows.length > positions.length) body.deleteRow(-1);
+	}
 
-  const update = coalesced(async () => {
-    if (signal.aborted || paused) return;
-    try {
-      show(await readSince(path, query, head));
-      const nothing =
-        next > 1 ? `Nothing was found so far, and ${count(next - 1, "older event")} remain to be searched.` : empty;
-      patch(footer, !positions.length && hint(nothing), next > 1 && olderLink(next));
-    } catch (error) {
-      patch(footer, problem(error));
-      if (error.temporary || head > 0) update();
-      head = 0; // the store may have been restored to an earlier position
-      await pause(RETRY_MS);
-    }
-    element.hidden = !positions.length;
-  });
+	const update = coalesced(async () => {
+		if (signal.aborted || paused) return;
+		try {
+			show(await readSince(path, query, head));
+			const nothing =
+				next > 1 ? `Nothing was found so far, and ${count(next - 1, "older event")} remain to be searched.` : empty;
+			patch(footer, !positions.length && hint(nothing), next > 1 && olderLink(next));
+		} catch (error) {
+			patch(footer, problem(error));
+			if (error.temporary || head > 0) update();
+			head = 0; // the store may have been restored to an earlier position
+			await pause(RETRY_MS);
+		}
+		element.hidden = !positions.length;
+	});
 
-  function togglePause({ target }) {
-    paused = !paused;
-    target.textContent = paused ? "Resume" : "Pause";
-    update();
-  }
+	function togglePause({ target }) {
+		paused = !paused;
+		target.textContent = paused ? "Resume" : "Pause";
+		update();
+	}
 
-  element.hidden = true;
-  update();
-  if (query.after) return card("Older events", element, footer);
-  onEvents(signal, update);
-  return card(null, row(h("h2", {}, "Newest events"), button("Pause", togglePause)), element, footer);
+	element.hidden = true;
+	update();
+	if (query.after) return card("Older events", element, footer);
+	onEvents(signal, update);
+	return card(null, row(h("h2", {}, "Newest events"), button("Pause", togglePause)), element, footer);
 }

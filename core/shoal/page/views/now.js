@@ -1,127 +1,175 @@
-// The live charts.
+// The first view: the dashboard, a card for each stream that has values, and the board's own readings.
 
-import { inStore, mayEverywhere, read, session } from "../api.js";
-import { boardCharts, MEASURED } from "../board-charts.js";
-import { Chart } from "../chart.js";
+import { get, inStore, session } from "../api.js";
+import { BOARD_PREFIX, boardCharts, findBoard, isAgents, isReading } from "../board-charts.js";
+import { Chart, keepLive } from "../chart.js";
+import { dashboard } from "../dashboard.js";
 import { h, patch } from "../dom.js";
-import { happenedMs } from "../fields.js";
+import { number } from "../format.js";
 import { select } from "../forms.js";
 import { onEvents } from "../live.js";
-import { pinButton, pinnedCharts } from "../pins.js";
-import { coalesced, repeat } from "../polling.js";
-import { status } from "../status.js";
-import { address, card, cards, heading, hint, link, stack } from "../widgets.js";
+import { coalesced, pause } from "../polling.js";
+import { RANGES, rangeLinks } from "../ranges.js";
+import { fieldCharts, fittingRange } from "../sensors.js";
+import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
 
-// Any token that may append can choose the type of a reading, but only to the streams that it was given.
-const BOARD_PREFIX = "board-";
+const PAGE_STREAMS = 24;
+const MOST_REQUESTS = 10;
+const CARD_CHARTS = 4;
 
-const RANGE_MINUTES = new Map([
-  ["1 min", 1],
-  ["10 min", 10],
-  ["Hour", 60],
-  ["Day", 1440],
-  ["Week", 10_080],
-  ["Month", 43_200],
-]);
+const remembered = (name) => localStorage.getItem(`${name}/${session.store}`);
+
+function remember(name, value) {
+	try {
+		localStorage.setItem(`${name}/${session.store}`, value);
+	} catch (error) {
+		console.warn(`The browser's storage is full, so the ${name} is not remembered:`, error);
+	}
+}
 
 export async function nowView(parameters, signal) {
-  const { boards, readings } = await findReadings(parameters.board);
-  const range = RANGE_MINUTES.has(parameters.range) ? parameters.range : defaultRange(readings);
-  const minutes = RANGE_MINUTES.get(range);
-  const [grid, notes] = [cards(), stack()];
-  let charts = [];
+	if (RANGES.has(parameters.range)) remember("range", parameters.range);
+	const chosen = [parameters.range, remembered("range")].find((name) => RANGES.has(name));
+	const [page, board] = await Promise.all([readSensors(parameters), findBoard(parameters.board)]);
+	const range = chosen ?? fittingRange(page.streams.length ? page.streams : board.boards);
+	const rangeMs = RANGES.get(range);
+	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
+	const shared = dashboard(rangeMs, () => load(), signal);
+	const sensors = sensorCards(rangeMs);
+	const own = boardSection(board, rangeMs, parameters, () => load());
+	const load = keepLive(() => [...shared.charts, ...sensors.charts(), ...own.charts()], signal);
+	const [ranges, errors, paging] = [row(), stack(), stack()];
 
-  // Charts load one at a time, so that the node has time for appends and reads.
-  const load = coalesced(async () => {
-    for (const chart of charts) if (chart.stale && !signal.aborted) await chart.load();
-  });
+	function show(page) {
+		patch(ranges, rangeLinks("now", { ...parameters, range }));
+		sensors.show(page.streams);
+		patch(paging, describePage(page, parameters));
+	}
 
-  function build() {
-    const definitions = [...pinnedCharts(build), ...(readings.length ? boardCharts(readings, minutes > 60) : [])];
-    charts = definitions.map((definition) => new Chart(definition, minutes * 60_000));
-    for (const chart of charts) chart.add({ events: readings, gap: false });
-    grid.replaceChildren(...charts.map((chart) => chart.element));
-    patch(notes, explainMissing(readings));
-    load();
-  }
+	// One read at a time, so that a slow response cannot replace that of a later search.
+	const update = coalesced(async () => {
+		if (signal.aborted) return;
+		try {
+			const page = await readSensors(parameters);
+			if (fitsLater && page.streams.length) return dispatchEvent(new Event("hashchange"));
+			show(page);
+			await own.update();
+			patch(errors);
+			load();
+		} catch (error) {
+			patch(errors, problem(error));
+			if (error.temporary) refresh();
+		}
+	});
+	// On a busy store, these reads take about a tenth of the time at most.
+	const refresh = coalesced(async () => {
+		const startedMs = performance.now();
+		await update();
+		await pause(1000 + Math.min(10 * (performance.now() - startedMs), 10_000));
+	});
+	onEvents(signal, ({ events, gap }) => (gap || own.waits() || events.some((each) => !isReading(each))) && refresh());
 
-  onEvents(signal, ({ events, gap }) => {
-    // Two readings are needed to know the interval, and so the rates.
-    const board = readings[0]?.stream_id ?? parameters.board;
-    const isShown = (id) => (board ? id === board : id.startsWith(BOARD_PREFIX));
-    const reading =
-      readings.length < 2 && events.findLast((event) => event.event_type === MEASURED && isShown(event.stream_id));
-    if (reading) {
-      readings.unshift(reading);
-      build();
-    }
-    for (const chart of charts) chart.add({ events, gap });
-  });
+	function oninput({ target }) {
+		Object.assign(parameters, { search: target.value.trim(), after: null });
+		history.replaceState(null, "", address("now", parameters));
+		update();
+	}
 
-  // Long ranges cost the node more, so they are read again less often.
-  repeat(signal, Math.min(minutes, 30) * 1000, load);
-  repeat(signal, 1000, () => {
-    for (const chart of charts) chart.draw();
-  });
-  status.addEventListener("clock", build, { signal });
-  build();
-  return [
-    heading("Now", controls({ ...parameters, range }, boards, readings[0]?.stream_id), pinButton(build)),
-    grid,
-    notes,
-  ];
+	show(page);
+	const label = "Search streams";
+	const search = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
+	return [heading("Now", h("input", search), ranges), shared.element, errors, sensors.element, paging, own.element];
 }
 
-/** The streams of all boards, and the latest readings of the one to show. */
-async function findReadings(wanted) {
-  const latest = async (stream_pattern) =>
-    (await read(inStore("events"), { types: MEASURED, stream_pattern, direction: "backward", limit: 30 })).events;
-  // A token for some streams is refused a pattern that reaches beyond its own.
-  const allBoards = mayEverywhere("read") ? `${BOARD_PREFIX}*` : undefined;
-  const [found, { streams }] = await Promise.all([
-    latest(wanted ?? allBoards),
-    read(inStore("streams"), { prefix: BOARD_PREFIX, limit: 100 }),
-  ]);
-  const recent = found.filter((event) => wanted || event.stream_id.startsWith(BOARD_PREFIX));
-  const summarised = streams.flatMap(({ stream_id }) => stream_id.match(/^.+(?=-minutes$)/) ?? []);
-  const active = recent.map((event) => event.stream_id);
-  const board = active.find((id) => id === `board-${session.info.node.node_id}`) ?? active[0];
-  return {
-    boards: [...new Set([...active, ...summarised])].sort(),
-    readings: recent.filter((event) => event.stream_id === board),
-  };
+/** A page of the streams that have something to chart. The node ends a search early, so this may take several requests. */
+async function readSensors({ search, after: next }) {
+	const streams = [];
+	for (let requests = 0; requests < MOST_REQUESTS && streams.length < PAGE_STREAMS; requests++) {
+		const query = { search, after: next, with_values: true, limit: requests ? 100 : PAGE_STREAMS + 1 };
+		const page = await get(inStore("latest"), { ...query, consistency: "local" });
+		streams.push(...page.streams.filter((each) => !isAgents(each)));
+		next = page.next;
+		if (!next) break;
+	}
+	if (streams.splice(PAGE_STREAMS).length) next = streams.at(-1).stream_id;
+	return { streams, next };
 }
 
-/** A minute would be almost empty on a board that measures rarely. */
-function defaultRange([last, , earlier]) {
-  return earlier && happenedMs(last) - happenedMs(earlier) > 20_000 ? "Hour" : "1 min";
+/** A card for each stream. Cards are reused, so that they keep their focus and their charts are not loaded again. */
+function sensorCards(rangeMs) {
+	const element = h("div", { class: "sensors" });
+	let known = new Map();
+	function newCard(id, definitions) {
+		const charts = definitions.map((definition) => new Chart({ ...definition, small: true }, rangeMs));
+		const others = stack();
+		const element = card(link("stream", { id }, text(id, 60)), cards(charts.map((chart) => chart.element)), others);
+		element.style.setProperty("--charts", charts.length);
+		return { element, charts, others };
+	}
+	function cardOf(stream) {
+		const others = fieldCharts(stream);
+		const charted = others.splice(0, CARD_CHARTS);
+		const key = JSON.stringify([stream.stream_id, charted.map(({ title }) => title).sort()]);
+		const sensor = known.get(key) ?? newCard(stream.stream_id, charted);
+		patch(sensor.others, others.length > 0 && row(others.map(latestValue)));
+		return [key, sensor];
+	}
+	function show(streams) {
+		const before = known;
+		known = new Map(streams.map(cardOf));
+		for (const [key, sensor] of before) if (!known.has(key)) sensor.element.remove();
+		for (const [index, sensor] of [...known.values()].entries())
+			if (!sensor.element.parentNode) element.insertBefore(sensor.element, element.children[index]);
+	}
+	return { element, show, charts: () => [...known.values()].flatMap(({ charts }) => charts) };
 }
 
-function controls(parameters, boards, board) {
-  const onchange = ({ target }) => location.assign(address("now", { ...parameters, board: target.value }));
-  const rangeLink = (range) =>
-    h(
-      "a",
-      { href: address("now", { ...parameters, range }), "aria-current": range === parameters.range && "true" },
-      range,
-    );
-  return [
-    boards.length > 1 &&
-      select(
-        { "aria-label": "Board", onchange },
-        boards.map((id) => [id, id]),
-        board,
-      ),
-    h("nav", { "aria-label": "Time range" }, [...RANGE_MINUTES.keys()].map(rangeLink)),
-  ];
+function latestValue({ title, unit = "", lines: [{ query, about }] }) {
+	const value = about.kind === "number" ? number(about.value) : about.value;
+	return h("small", {}, link("chart", { ...query, unit }, text(title, 30)), " ", text(`${value} ${unit}`));
 }
 
-function explainMissing([reading]) {
-  if (reading)
-    return !Object.keys(reading.data?.temperatures_celsius ?? {}).length && hint("This board reports no temperature.");
-  return card(
-    "No readings of the board yet",
-    hint("To record them, run `python -m shoal_device.agent` on the board, or start it with `make run`."),
-    hint("To chart your own data, open one of your ", link("events", {}, "events"), " and pin a chart."),
-  );
+function describePage({ streams, next }, parameters) {
+	const { search, after } = parameters;
+	const to = (label, after) => link("now", { ...parameters, after }, label);
+	const none =
+		search || after || next
+			? hint(`No stream with values was found${next ? " so far" : ""}.`)
+			: card("No sensors yet", hint("A stream appears here as soon as its events have numbers or states."));
+	return [!streams.length && none, (after || next) && row(after && to("First page"), next && to("Next page", next))];
+}
+
+/** The board's own charts, in a section that can be closed. It calls `load` when it is opened. */
+function boardSection(board, rangeMs, parameters, load) {
+	const content = stack();
+	let charts = [];
+	function ontoggle() {
+		remember("board", element.open ? "open" : "closed");
+		if (element.open) load();
+		else for (const chart of charts) chart.add({ events: [], gap: true }); // they get no events from now on
+	}
+	const summary = h("summary", {}, h("h2", {}, "The board"));
+	const element = h("details", { open: remembered("board") !== "closed", ontoggle }, summary, content);
+	function build({ boards, shown, readings }) {
+		const remedy = "To record them, run `python -m shoal_device.agent` on the board, or start it with `make run`.";
+		if (!readings.length) return card("No readings of the board yet", hint(remedy));
+		charts = boardCharts(readings).map((definition) => new Chart(definition, rangeMs));
+		const onchange = ({ target }) => location.assign(address("now", { ...parameters, board: target.value }));
+		const options = boards.map(({ stream_id }) => [stream_id, stream_id.slice(BOARD_PREFIX.length)]);
+		return stack(
+			boards.length > 1 && row(select({ "aria-label": "Board", onchange }, options, shown.stream_id)),
+			cards(charts.map((chart) => chart.element)),
+			!Object.keys(readings[0].data?.temperatures_celsius ?? {}).length && hint("This board reports no temperature."),
+		);
+	}
+	// Two readings are needed to know the interval, and so the rates.
+	const waits = () => board.readings.length < 2;
+	async function update() {
+		if (!waits()) return;
+		const found = await findBoard(parameters.board);
+		if (found.readings.length > board.readings.length) content.replaceChildren(build(found));
+		board = found;
+	}
+	content.append(build(board));
+	return { element, waits, update, charts: () => (element.open ? charts : []) };
 }

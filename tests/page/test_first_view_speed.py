@@ -1,0 +1,58 @@
+"""The first view of many sensors, timed against the last release's, which had only the board's charts."""
+
+from __future__ import annotations
+
+import time
+
+import pytest
+
+import shoal.sync
+from shoal_device.readings import MEASURED
+from tests.support.farm import DAY, board_reading, every_five_minutes, record
+from tests.support.processes.shoald import running
+from tests.support.released.build import NoHistory, build
+
+ROUNDS = 7
+DRAWN = """() => {
+    const charts = [...document.querySelectorAll(".chart")];
+    const shown = charts.filter((each) => each.getBoundingClientRect().top < innerHeight);
+    return shown.length > 0 && !shown.some((each) => each.textContent.includes("Loading")) && performance.now();
+}"""
+
+
+def record_board(store) -> None:
+    now_us = time.time_ns() // 1000
+    readings = [(ago / 60, board_reading(now_us - ago * 1_000_000, 45 + ago % 5)) for ago in range(60, 0, -1)]
+    record(store, "board-barn", MEASURED, readings)
+
+
+def drawn_ms(browser, url: str) -> float:
+    """The time until a new browser has drawn all the charts on its screen."""
+    with browser.new_context() as context:
+        page = context.new_page()
+        page.goto(url, wait_until="commit")
+        return page.wait_for_function(DRAWN, polling=20, timeout=120_000).json_value()
+
+
+@pytest.mark.timeout(900)
+def test_50_sensors_take_at_most_twice_as_long_as_the_board_alone(browser, tmp_path, monkeypatch) -> None:
+    try:
+        release = build("b6116b1")
+    except NoHistory as error:
+        pytest.skip(str(error))
+    with (
+        running(tmp_path / "new", "barn") as (new,),
+        shoal.sync.connect(new.url, timeout_ms=120_000) as store,
+    ):
+        for number in range(50):
+            month = [(ago, {"celsius": 15 + ago % 997 / 100}) for ago in every_five_minutes(30 * DAY)]
+            record(store, f"room-{number:02}", "measured", month)
+        monkeypatch.setenv("PYTHONPATH", str(release))
+        with running(tmp_path / "old", "barn") as (old,), shoal.sync.connect(old.url) as old_store:
+            record_board(store)
+            record_board(old_store)
+            rounds = [(drawn_ms(browser, old.url), drawn_ms(browser, new.url)) for _ in range(ROUNDS)]
+    # Other work on the machine only adds time, so the fastest round of each is compared.
+    old_ms, new_ms = map(min, zip(*rounds, strict=True))
+    print(f"first view: {new_ms:.0f} ms with 50 sensors, {old_ms:.0f} ms before")  # noqa: T201 - the measurement
+    assert new_ms <= 2 * old_ms, rounds
