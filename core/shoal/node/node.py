@@ -45,6 +45,7 @@ from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import Lock, Opened, explained, mark_damaged, mark_diverged, recover
 from shoal.storage.tables.database import require_safe_sqlite
+from shoal.storage.tables.summaries_db import SummariesDb
 from shoal.storage.transfer.compaction import Compaction
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly
@@ -84,6 +85,13 @@ class Node:
         """A received copy of another node's databases, if any, which replaces the local ones when this node closes."""
         self._threads = Threads(config, dependencies)
         self.helper = self._threads.helper
+        self._summaries_db = SummariesDb(
+            config.data_dir / "summaries",
+            dependencies.files,
+            dependencies.clock,
+            spare_bytes=2 * (config.storage.reserve_bytes + config.storage.segment_bytes),
+            vfs=dependencies.vfs,
+        )
         self.archives = NodeArchives(config.archives, dependencies)
         self._clock_watch = ClockWatch(dependencies.clock, config.data_dir, self.helper)
 
@@ -269,6 +277,8 @@ class Node:
             writer=self._writer,
             readers=self._readers,
             reader_worker=self._threads.reader,
+            summaries_db=self._summaries_db,
+            summaries_worker=self._threads.summaries,
             ids=self._ids,
             clock=self.dependencies.clock,
             clock_state=self._clock_watch.state,
@@ -328,6 +338,8 @@ class Node:
 
     def _refuse_appends(self, full: DiskFull | None) -> None:
         self.sequencer.disk_full = full
+        if full is not None:
+            self._stores.discard_summaries()
         self._transfer_if_full()
 
     def _transfer_if_full(self) -> None:
@@ -542,6 +554,7 @@ class Node:
         """Close everything that is open. If one thing fails to close, the others are still closed."""
         with ExitStack() as stack:
             stack.callback(self._release)
+            stack.callback(self._summaries_db.close)
             if self._opened is not None:
                 stack.callback(self._opened.journal.close)
                 stack.callback(self._opened.engine.close)
@@ -564,6 +577,7 @@ class Threads:
         self.helper = make("helper", 1)
         self.fetch = make("fetch", 1)
         self.conditions = make("conditions", 1)
+        self.summaries = make("summaries", 1)
 
     async def wait_for_writer(self) -> None:
         """Wait until the writer's thread has done every job that is queued now."""
@@ -571,7 +585,7 @@ class Threads:
 
     async def stop(self, last: Callable[[], object]) -> None:
         """Let every thread finish its queue and exit. The writer's thread exits last, after running `last`."""
-        fetching = (self.reader, self.fetch, self.conditions)
+        fetching = (self.reader, self.fetch, self.conditions, self.summaries)
         for worker in (*fetching, self.helper, self.journal):
             await run_job(self.writer, worker.close)
         await run_job(self.writer, last)

@@ -19,9 +19,11 @@ from shoal.storage.disk.files import stores_that_fit
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.engine.summaries import StoreSummaries
 from shoal.storage.engine.writer import Writer
 from shoal.storage.queries import queries
 from shoal.storage.tables.oversized import storable
+from shoal.storage.tables.summaries_db import SummariesDb
 from shoal.store.common.archives import Archives
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.context import Leadership, StoreContext
@@ -45,6 +47,8 @@ class Stores:
         writer: Writer,
         readers: dict[str, StoreReaders],
         reader_worker: Worker,
+        summaries_db: SummariesDb,
+        summaries_worker: Worker,
         ids: EventIds,
         clock: Clock,
         clock_state: Callable[[], ClockState],
@@ -60,6 +64,9 @@ class Stores:
         self._writer = writer
         self._readers = readers
         self._reader_worker = reader_worker
+        self._summaries_db = summaries_db
+        self._summaries_worker = summaries_worker
+        self._summaries: dict[str, StoreSummaries] = {}
         self._ids = ids
         self._clock = clock
         self._clock_state = clock_state
@@ -169,6 +176,8 @@ class Stores:
             # from the dropped store's file.
             context, readers = self._contexts.pop(name), self._readers.pop(name)
             context.close(dropped=True)
+            self._summaries.pop(name).close()
+            self.discard_summaries()
             self._run(self._end(self._open.pop(name), readers))
 
     def _run(self, work: Awaitable[None]) -> None:
@@ -236,13 +245,24 @@ class Stores:
             clock_state=self._clock_state,
         )
         self._readers[name], self._contexts[name] = readers, context
-        self._open[name] = LocalStore(context)
+        self._summaries[name] = StoreSummaries(
+            self._summaries_db,
+            self._summaries_worker,
+            readers,
+            history=context.history,
+            timeout_ms=settings.timeout_ms,
+        )
+        self._open[name] = LocalStore(context, self._summaries[name])
         self._served.set()
         telemetry.emit(
             telemetry.STORE_STARTED,
             {"system_time": telemetry.system_time()},
             {"store_id": name, "mode": self._config.mode, "data_dir": str(settings.data_dir)},
         )
+
+    def discard_summaries(self) -> None:
+        """Delete the summaries of all series in the background. They are rebuilt when they are needed."""
+        self._summaries_worker.submit(self._summaries_db.discard)
 
     def _parked(self, name: str) -> dict[str, int]:
         """Map each subscription to its number of parked events. The result is empty if the store has been dropped."""
@@ -270,6 +290,8 @@ class Stores:
         self._served.set()
         for context in self._contexts.values():
             context.close()
+        for summaries in self._summaries.values():
+            summaries.close()
 
 
 def _nothing() -> None:

@@ -15,7 +15,7 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.retention import LocalRetention
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.causation import LocalCausation
-from shoal.store.streams.scans import LocalScans
+from shoal.store.streams.scans import LocalScans, Summaries
 from shoal.store.streams.snapshots import LocalSnapshots
 from shoal.store.streams.stream_reads import read_payloads
 from shoal.store.streams.streams import LocalStreams
@@ -28,7 +28,7 @@ from shoal.types import AggregateResult, Consistency, Moment
 class LocalStore:
     """A store in this process. Closing the store calls `on_close`, if the owner of the store has set it."""
 
-    def __init__(self, context: StoreContext) -> None:
+    def __init__(self, context: StoreContext, summaries: Summaries) -> None:
         self._context = context
         self.on_close: Callable[[], Awaitable[None]] | None = None
         self._closing: asyncio.Future[None] | None = None
@@ -39,7 +39,7 @@ class LocalStore:
         self.subscriptions = LocalSubscriptions(context, self.streams)
         self.output_progress = self.subscriptions.outputs
         self.corrections = LocalCorrections(context)
-        self.scans = LocalScans(context)
+        self.scans = LocalScans(context, summaries)
         self.causation = LocalCausation(context)
         self.retention = LocalRetention(context, self.streams)
         self.documents = RevisedDocuments(context)

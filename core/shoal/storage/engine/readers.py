@@ -130,9 +130,9 @@ class StoreReaders:
                 return await self._await(self._pool, partial(self._read, running, query, arguments))
 
     async def run_briefly(
-        self, worker: Submits, budget_ms: int, query: Callable[[Any, *Ts], T], *arguments: *Ts
+        self, worker: Submits, budget_ms: int | None, query: Callable[[Any, *Ts], T], *arguments: *Ts
     ) -> T:
-        """Like `run`, but on a thread of `worker`. Raises apsw.InterruptError after `budget_ms`."""
+        """Like `run`, but on a thread of `worker`. Raises apsw.InterruptError after `budget_ms`, if given."""
         async with self._in_time() as running:
             return await self._await(
                 worker, partial(self._read, running, query, arguments, budget_ms=budget_ms)

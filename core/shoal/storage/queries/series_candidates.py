@@ -81,13 +81,13 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
     own = own_streams(connection, view.scope, query.stream_id)
     if own is not None and own.events <= EXACT_ROWS:
         positions = own.positions(connection, query.event_type, ranges)
-        if len(positions) <= most and _cost(connection, positions) <= EXACT_BYTES:
+        if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
             return positions, False
     parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
     part, positions = min(
         ((each, _listed(connection, each)) for each in parts), key=lambda both: len(both[1])
     )
-    if len(positions) <= most and _cost(connection, positions) <= EXACT_BYTES:
+    if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
         return positions, False
     return sorted({*_sample(connection, part, span), *_newest(connection, view, query, positions)}), True
 
@@ -143,7 +143,8 @@ def _listed(connection: apsw.Connection, part: _IndexPart) -> list[int]:
     return found
 
 
-def _cost(connection: apsw.Connection, positions: Sequence[int]) -> int:
+def cost_of(connection: apsw.Connection, positions: Sequence[int]) -> int:
+    """Return the cost of reading the events at `positions`, in bytes. See `COST`."""
     return int(scalar(connection, f"SELECT total({COST}) FROM {LISTED}", positions=json.dumps(positions)))  # noqa: S608 - constants
 
 
@@ -172,7 +173,7 @@ def _probe(connection: apsw.Connection, part: _IndexPart, keys: Sequence[int]) -
     sql = f"SELECT json_group_array(({newest} LIMIT 1)) FROM json_each(:gaps) j"  # noqa: S608 - constants
     gaps = json.dumps([*pairwise([0, *sorted(keys)])])
     positions = sorted({*json.loads(scalar(connection, sql, number=part.number, gaps=gaps))} - {None})
-    while len(positions) > 1 and _cost(connection, positions) > SAMPLE_BYTES:
+    while len(positions) > 1 and cost_of(connection, positions) > SAMPLE_BYTES:
         positions = positions[::2]
     return positions
 

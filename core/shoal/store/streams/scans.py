@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Protocol
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import Timeout
@@ -25,28 +26,44 @@ _LOOK_BACK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_
 """The value before a range is searched in ever longer spans, so that few events are read if there is a recent one."""
 
 
+class Summaries(Protocol):
+    """Computes large series from summaries, which it builds on demand."""
+
+    async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
+        """Return the exact series, or None if it is small or its summaries are incomplete.
+
+        `view` returns the store's current state. Building may continue in the background.
+        """
+
+
 class LocalScans:
     """Runs the scans of one store. Scans read local data, so the caller must await the read barrier first."""
 
-    def __init__(self, context: StoreContext) -> None:
+    def __init__(self, context: StoreContext, summaries: Summaries) -> None:
         self._context = context
+        self._summaries = summaries
         self._limiter = ReadLimiter(
             "scans", running=CONCURRENT_SCANS, waiting=WAITING_SCANS, timeout_ms=context.timeout_ms
         )
 
     async def series(self, query: SeriesQuery, scope: Scope) -> Series:
-        """Return a numeric field's values over time, sampled if a full read times out. Raises Timeout, TooBusy."""
+        """Return a numeric field's values over time, sampled while its summaries are built. Raises Timeout, TooBusy."""
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
         async with self._limiter.take():
-            view = scan_view(context, scope, selection, query.stream_id)
+            view = partial(scan_view, context, scope, selection, query.stream_id)
+            exact = await self._summaries.series(view, query)
+            if exact is not None and exact.points:
+                return exact
             try:
-                return await context.reader.run(context.queries.series, view, query)
+                found = await context.reader.run(context.queries.series, view(), query)
             except Timeout:
-                return await context.reader.run(
-                    context.queries.series, view, query._replace(only_sample=True)
+                found = await context.reader.run(
+                    context.queries.series, view(), query._replace(only_sample=True)
                 )
+            # An empty series is read directly only for the hints that explain why it has no points.
+            return found if exact is None or found.points else found._replace(sampled=False)
 
     async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:
         """Return a series of one point that ends with the last value before the query's range, or of no point."""

@@ -1,0 +1,121 @@
+"""Summaries of blocks of values, from which a series is computed exactly without reading its events.
+
+A block that lies within one interval of a series contributes its summary. A block that crosses the edge of an interval
+is split, for which its values are needed.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from itertools import compress
+from typing import Any, NamedTuple
+
+from shoal.model.reads.series import Intervals, Summary, Value, number_in, state_in
+
+
+class Values(NamedTuple):
+    """The values of events as columns, sorted by time and then by position.
+
+    `minima` and `maxima` are empty if the events have no fields for them.
+    """
+
+    times_us: Sequence[int]
+    positions: Sequence[int]
+    values: Sequence[Any]
+    minima: Sequence[Any]
+    maxima: Sequence[Any]
+
+    def split(self, size: int) -> list[Values]:
+        """Split the values into blocks of at most `size` values."""
+        starts = range(0, len(self.values), size)
+        return [Values(*(column[start : start + size] for column in self)) for start in starts]
+
+    def summary(self, start: int, stop: int) -> Summary:
+        """Summarise the values from index `start` up to, but not including, `stop`."""
+        values = self.values[start:stop]
+        return Summary(
+            min(self.minima[start:stop] or values),
+            max(self.maxima[start:stop] or values),
+            Value(self.times_us[stop - 1], self.positions[stop - 1], values[-1]),
+            stop - start,
+            0.0 if isinstance(values[0], str) else sum(values),
+        )
+
+    def summaries(self, intervals: Intervals) -> Iterator[Summary]:
+        """Yield one summary for each interval that has values."""
+        times_us, (since_us, until_us) = self.times_us, intervals.span
+        start = bisect_left(times_us, since_us)
+        while start < len(times_us) and times_us[start] <= until_us:
+            stop = bisect_right(times_us, _end_of_interval(intervals, times_us[start]), start)
+            yield self.summary(start, stop)
+            start = stop
+
+
+class Blocks(NamedTuple):
+    """The summaries of blocks as columns. The blocks are sorted by time and do not overlap."""
+
+    first_us: Sequence[int] = ()
+    minima: Sequence[Any] = ()
+    maxima: Sequence[Any] = ()
+    last_us: Sequence[int] = ()
+    last_positions: Sequence[int] = ()
+    last_values: Sequence[Any] = ()
+    events: Sequence[int] = ()
+    totals: Sequence[float] = ()
+
+    @classmethod
+    def of(cls, blocks: Sequence[Values]) -> Blocks:
+        """Summarise each of `blocks`."""
+        summaries = ((block.times_us[0], block.summary(0, len(block.values))) for block in blocks)
+        rows = [(first_us, s.minimum, s.maximum, *s.last, s.events, s.total) for first_us, s in summaries]
+        return cls(*zip(*rows, strict=True))
+
+    def summaries(self, intervals: Intervals, load: Callable[[int], Values]) -> Iterator[Summary]:
+        """Yield summaries that each lie within one interval. `load` returns the values of a block, given its index."""
+        since_us, until_us = intervals.span
+        start = bisect_left(self.last_us, since_us)
+        while start < len(self.first_us) and (first_us := self.first_us[start]) <= until_us:
+            stop = bisect_right(self.last_us, _end_of_interval(intervals, first_us), start)
+            if first_us < since_us or stop == start:
+                yield from load(start).summaries(intervals)
+                start += 1
+                continue
+            yield Summary(
+                min(self.minima[start:stop]),
+                max(self.maxima[start:stop]),
+                Value(self.last_us[stop - 1], self.last_positions[stop - 1], self.last_values[stop - 1]),
+                sum(self.events[start:stop]),
+                sum(self.totals[start:stop]),
+            )
+            start = stop
+
+
+def _end_of_interval(intervals: Intervals, time_us: int) -> int:
+    """Return the last microsecond of the interval that contains `time_us`."""
+    (since_us, until_us), length_us = intervals.span, intervals.length_us
+    following = (time_us - since_us) // length_us + 1
+    return until_us if following >= intervals.points else min(until_us, since_us + following * length_us - 1)
+
+
+def sorted_values(found: Values, *, states: bool) -> Values:
+    """Convert what was found in the fields of events, in any order. Events without a value are left out."""
+    values = _converted(found.values, states=states)
+    minima, maxima = (
+        [value if bound is None else bound for bound, value in zip(_converted(each), values, strict=False)]
+        for each in (((), ()) if states else (found.minima, found.maxima))
+    )
+    order = [*compress(range(len(values)), [value is not None for value in values])]
+    order.sort(key=found.positions.__getitem__)
+    order.sort(key=found.times_us.__getitem__)
+    columns = (found.times_us, found.positions, values, minima, maxima)
+    return Values(*([*map(column.__getitem__, order)] if column else [] for column in columns))
+
+
+def _converted(found: Sequence[Any], *, states: bool = False) -> Sequence[Any]:
+    """Convert each item to a state or a number, or to None if that is not possible."""
+    if not states and {*map(type, found)} == {float} and math.isfinite(sum(found)):
+        return found  # the usual case, without a call for each item
+    convert = state_in if states else number_in
+    return [*map(convert, found)]

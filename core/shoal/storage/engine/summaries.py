@@ -1,0 +1,251 @@
+"""Computes large series from summaries, which are built when a series is requested.
+
+Appends never touch the summaries. Instead, each use first removes the chunks that the store's changes have made
+obsolete, and then reads the events that no chunk covers. All work runs in short steps on one thread of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from hashlib import sha256
+from itertools import chain
+from typing import Final
+
+import apsw
+
+from shoal.errors import ShoalError, Timeout
+from shoal.model.reads.blocks import Values
+from shoal.model.reads.series import Intervals, Series, SeriesQuery, Summary, meanings, summary_of
+from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
+from shoal.model.time.corrections import decode_corrections
+from shoal.model.time.timestamps import ALWAYS, Span, happened
+from shoal.storage.disk.workers import Worker
+from shoal.storage.engine.readers import StoreReaders
+from shoal.storage.queries.series_chunks import Read, chain_at, changes, is_large, positions_of, read_chunk
+from shoal.storage.tables.summaries_db import Changes, Chunk, SummariesDb, SummariesLostError
+from shoal.store.common.ports import ScanView, Scope
+from shoal.types import decode_payload
+
+STORED_EVENTS: Final = 256
+"""The newest events are read again for each request until there are this many, so that a refresh rarely writes."""
+PARTIAL_CHUNKS: Final = 16
+"""When a series has more partial chunks, they are rebuilt as larger ones."""
+REQUEST_STEPS: Final = 3
+"""How many chunks a request reads itself, before it leaves the rest to the background."""
+WAITING_SERIES: Final = 256
+BUSY_PAUSE: Final = 4
+"""While events are being appended, building pauses this many times as long as its last step took."""
+
+_log = logging.getLogger(__name__)
+
+
+class _NoRoomError(Exception):
+    """The summaries have reached their limit, and all of them are in use."""
+
+
+class StoreSummaries:
+    """The summaries of one store. Implements `shoal.store.streams.scans.Summaries`.
+
+    `worker` has one thread, and is the only user of `db`. `history` returns the id of the store's timeline.
+    """
+
+    def __init__(
+        self,
+        db: SummariesDb,
+        worker: Worker,
+        readers: StoreReaders,
+        *,
+        history: Callable[[], str],
+        timeout_ms: int,
+    ) -> None:
+        self._db = db
+        self._worker = worker
+        self._readers = readers
+        self._history = history
+        self._timeout_ms = timeout_ms
+        self._waiting: dict[bytes, tuple[Callable[[], ScanView], SeriesQuery]] = {}
+        self._building: asyncio.Task[None] | None = None
+        self._is_closed = self._has_no_room = False
+
+    async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
+        """Return the exact series, or None if it is small or its summaries are incomplete."""
+        first = view()
+        if not first.base or not await self._readers.run(is_large, first, query):
+            return None
+        for _ in range(REQUEST_STEPS):
+            try:
+                if (found := await self._step(view(), query)) is not None:
+                    return found
+            except _NoRoomError:
+                return None
+            except SummariesLostError:
+                continue
+            except Timeout:
+                break
+        if len(self._waiting) < WAITING_SERIES and not self._is_closed:
+            self._waiting[self._key(query, first.scope)] = view, query
+            if self._building is None or self._building.done():
+                self._building = asyncio.create_task(self._build())
+        return None
+
+    async def _build(self) -> None:
+        """Take one step for each waiting series in turn, so that a large one does not hold up the others."""
+        while self._waiting:
+            key = next(iter(self._waiting))
+            view, query = self._waiting.pop(key)
+            try:
+                began, before = time.monotonic(), view()
+                if await self._step(before, query._replace(points=1)) is None:
+                    self._waiting.setdefault(key, (view, query))
+                if view().base != before.base:
+                    await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
+            except (_NoRoomError, SummariesLostError):
+                continue  # already logged; the next request tries again
+            except ShoalError as error:
+                _log.warning("building the summaries of a series stopped until its next request: %s", error)
+
+    def close(self) -> None:
+        """Stop building."""
+        self._is_closed = True
+        if self._building is not None:
+            self._building.cancel()
+
+    def _key(self, query: SeriesQuery, scope: Scope) -> bytes:
+        """Identify a series. The scope is included, so that no summary mixes in streams that a token may not read."""
+        fields = [meanings(each) if isinstance(each, tuple) else each for each in query.fields]
+        parts = [self._history(), query.event_type, query.stream_id, fields, scope]
+        return sha256(json.dumps(parts).encode()).digest()
+
+    async def _step(self, view: ScanView, query: SeriesQuery) -> Series | None:
+        """Take a step on the worker. Steps run in the order of their views, so no chunk is ahead of `view`."""
+        arguments = (self._db, self._key(query, view.scope), view, query, self._timeout_ms)
+        try:
+            return await self._readers.run_briefly(self._worker, None, _step, *arguments)
+        except _NoRoomError:
+            if not self._has_no_room:
+                _log.warning(
+                    "the summaries of series are full, so more large series are sampled: request fewer"
+                )
+            self._has_no_room = True
+            raise
+
+
+def _step(
+    connection: apsw.Connection,
+    db: SummariesDb,
+    key: bytes,
+    view: ScanView,
+    query: SeriesQuery,
+    timeout_ms: int,
+) -> Series | None:
+    """Read at most one missing chunk. Returns the series if no other chunk is missing."""
+    deadline = time.monotonic() + timeout_ms / 1_000
+    db.prepare()
+    now, readable_from = changes(connection, view, query.stream_id)
+    if (found := db.series(key, now)) is None:
+        raise _NoRoomError
+    series, known = found
+    chunks = db.chunks(series)
+    # After a power cut, the store's file may have lost commits that the summaries still have.
+    obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
+    if now.removed < known.removed or _is_other_timeline(connection, chunks):
+        obsolete.update(chunks)
+    else:
+        obsolete |= _obsolete(db, chunks, known, now, readable_from)
+    if obsolete or known != now:
+        db.remove(series, obsolete, now)
+        chunks = db.chunks(series)
+    wanted = positions_of(connection, view, query)
+    gaps = _gaps(chunks.values(), wanted)
+    newest = None
+    if gaps:
+        read = read_chunk(connection, view, query, gaps[0])
+        is_last = read.chunk.stop == wanted.stop
+        if is_last and read.events < STORED_EVENTS:
+            newest = read
+        elif db.make_room():
+            chunk = read.chunk._replace(is_partial=is_last)
+            chunks[db.add(series, chunk, read.values, read.versions)] = chunk
+        else:
+            raise _NoRoomError
+        if len(gaps) > 1 or read.chunk.stop < gaps[0].stop:
+            return None
+    return _computed(db, chunks, newest, view, query, deadline)
+
+
+def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) -> bool:
+    """Whether the chunks describe events that the store does not have, as after older files were copied back."""
+    for chunk in reversed(chunks.values()):
+        if (found := chain_at(connection, chunk.anchor)) is not None:
+            return found != chunk.chain
+    return False
+
+
+def _obsolete(
+    db: SummariesDb, chunks: dict[int, Chunk], known: Changes, now: Changes, readable_from: str
+) -> set[int]:
+    """Return the ids of the chunks that must be rebuilt: those with changed events, and those worth merging."""
+    found: set[int] = set()
+    for each in {*decode_corrections(known.corrections)} ^ {*decode_corrections(now.corrections)}:
+        found.update(n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop)
+    if now.removed != known.removed:
+        # A stream always loses its oldest events, so a chunk is intact if each stream's first event in it is.
+        firsts = json.loads(readable_from)
+        found.update(n for n in chunks if any(firsts.get(name, 0) > v for name, v in db.versions(n).items()))
+    if found:
+        # Merge the empty chunks that retention leaves behind.
+        end = max(chunks[n].start for n in found)
+        found.update(n for n, chunk in chunks.items() if chunk.first_us is None and chunk.start < end)
+    small = [n for n, chunk in chunks.items() if chunk.is_partial]
+    return found.union(small) if len(small) > PARTIAL_CHUNKS else found
+
+
+def _gaps(chunks: Iterable[Chunk], wanted: range) -> list[range]:
+    """Return the parts of `wanted` that no chunk covers. The chunks must be sorted."""
+    gaps, start = [], wanted.start
+    for chunk in chunks:
+        gaps.append(range(start, min(chunk.start, wanted.stop)))
+        start = max(start, chunk.stop)
+    return [gap for gap in (*gaps, range(start, wanted.stop)) if gap]
+
+
+def _computed(
+    db: SummariesDb,
+    chunks: dict[int, Chunk],
+    newest: Read | None,
+    view: ScanView,
+    query: SeriesQuery,
+    deadline: float,
+) -> Series:
+    """Merge the stored chunks, the newest stored events and the events in memory. Raises Timeout."""
+    asked = query.span(ALWAYS)
+    ends = [(each.first_us, each.last_us) for each in (*chunks.values(), *([newest.chunk] if newest else []))]
+    times = [
+        each
+        for each in chain((query.since_us, query.until_us), *ends, map(happened, view.tail))
+        if each is not None and asked.has(each)
+    ]
+    intervals = Intervals(query.span(Span(min(times, default=0), max(times, default=0))), query.points)
+
+    def load(chunk: int, block: int) -> Values:
+        if time.monotonic() > deadline:
+            raise Timeout("the series took longer than the store's timeout; ask for a shorter range")
+        return db.values(chunk, block)
+
+    def summaries() -> Iterator[Summary]:
+        for number, chunk in chunks.items():
+            if chunk.overlaps(asked):
+                yield from db.blocks(number).summaries(intervals, partial(load, number))
+        if newest is not None:
+            yield from newest.values.summaries(intervals)
+        for row in view.tail:
+            data = decode_payload(row[DATA], row[CONTENT_TYPE])
+            if (summary := summary_of(data, query.fields, happened(row), row[POSITION])) is not None:
+                yield summary
+
+    return Series(intervals.group(summaries()), intervals.length_us, sampled=False)

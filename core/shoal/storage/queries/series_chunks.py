@@ -1,0 +1,162 @@
+"""Reads the events of a series in chunks for its summaries, and the changes that make summaries obsolete."""
+
+from __future__ import annotations
+
+import json
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+import apsw
+
+from shoal.model.reads.blocks import Values, sorted_values
+from shoal.model.reads.series import Fields, SeriesQuery, value_at
+from shoal.model.time.timestamps import ALWAYS
+from shoal.storage.queries.filters import happened_at, scalar, version_after
+from shoal.storage.queries.series import json_paths, text_at
+from shoal.storage.queries.series_candidates import LISTED, cost_of, matching
+from shoal.storage.tables.schema import CORRECTIONS
+from shoal.storage.tables.summaries_db import Changes, Chunk
+from shoal.storage.tables.time_index import candidate_ranges
+from shoal.store.common.ports import ScanView
+from shoal.types import CBOR, decode_payload
+
+DIRECT_EVENTS: Final = 1_024
+"""A series with at most this many events needs no summaries."""
+CHUNK_EVENTS: Final = 16_384
+CHUNK_BYTES: Final = 4 * 1024 * 1024
+_NESTED_CHARACTERS: Final = 512
+"""A longer array or object cannot be an increment, so it is not passed to Python."""
+
+
+class Read(NamedTuple):
+    """A chunk with its values. `events` counts the index entries that were read.
+
+    `versions` maps each stream in the chunk to its first version there.
+    """
+
+    chunk: Chunk
+    values: Values
+    events: int
+    versions: dict[str, int]
+
+
+def positions_of(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> range:
+    """Return a range of positions that includes all stored events in the query's time span."""
+    first, last = (
+        next(candidate_ranges(connection, query.span(ALWAYS), 1, view.base, backward=backward), None)
+        for backward in (False, True)
+    )
+    return range(0) if first is None or last is None else range(first.low, last.high + 1)
+
+
+def is_large(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> bool:
+    """Whether the query may have enough stored events to be worth summarising. No payloads are read."""
+    positions = _listed(connection, query, positions_of(connection, view, query), DIRECT_EVENTS + 1)
+    return len(positions) > DIRECT_EVENTS or cost_of(connection, positions) > CHUNK_BYTES
+
+
+def _listed(connection: apsw.Connection, query: SeriesQuery, positions: range, count: int) -> list[int]:
+    """Return the first `count` of `positions` that the index of the query's stream or type lists."""
+    if query.stream_id is None:
+        table, key, name, start = "type", "position", query.event_type, positions.start
+        stop = positions.stop
+    else:
+        table, key, name = "stream", "version", query.stream_id
+        start, stop = (
+            version_after(connection, name, end - 1) or 0 for end in (positions.start, positions.stop)
+        )
+    sql = (
+        f"SELECT json_group_array(position) FROM (SELECT position FROM event INDEXED BY event_by_{table} "  # noqa: S608 - constants
+        f"WHERE {table} = (SELECT id FROM {table} WHERE name = :name) AND {key} >= :start AND {key} < :stop "
+        f"ORDER BY {key} LIMIT :count)"
+    )
+    return sorted(json.loads(scalar(connection, sql, name=name, start=start, stop=stop, count=count)))
+
+
+def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, gap: range) -> Read:
+    """Read the first events at the positions `gap`, whatever their times, up to `CHUNK_EVENTS` and `CHUNK_BYTES`."""
+    positions = _listed(connection, query, gap, CHUNK_EVENTS)
+    is_cut = len(positions) == CHUNK_EVENTS
+    while len(positions) > 1 and (cost := cost_of(connection, positions)) > CHUNK_BYTES:
+        positions, is_cut = positions[: max(1, int(0.9 * len(positions) * CHUNK_BYTES / cost))], True
+    condition, arguments = matching(connection, view, query._replace(since_us=None, until_us=None))
+    found, versions = _fields(
+        connection, condition, arguments | {"positions": json.dumps(positions)}, query.fields
+    )
+    anchor = max(positions, default=0)
+    chunk = Chunk(
+        gap.start,
+        anchor + 1 if is_cut else gap.stop,
+        anchor,
+        chain_at(connection, anchor),
+        min(found.times_us, default=None),
+        max(found.times_us, default=None),
+    )
+    return Read(chunk, sorted_values(found, states=query.fields.states), len(positions), versions)
+
+
+def _fields(
+    connection: apsw.Connection, condition: str, arguments: dict[str, Any], fields: Fields
+) -> tuple[Values, dict[str, int]]:
+    """Return what the selected events have in `fields`, unconverted and unsorted, and the streams' first versions."""
+    named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
+    paths = {name: json_paths(name, path) for name, path in named.items() if path is not None}
+    texts = ", ".join(
+        f"iif(e.content_type IS NULL, {text_at(each)}, NULL) AS {name}" for name, each in paths.items()
+    )
+    lists = ", ".join(
+        f"'[' || ifnull(group_concat(iif({name} IS NULL OR ({name} GLOB '[[{{]*' "
+        f"AND length({name}) > {_NESTED_CHARACTERS}), 'null', {name})), '') || ']'"
+        for name in paths
+    )
+    # Each column comes back as one JSON text, because fetching each row separately acquires the GIL.
+    sql = f"""
+        WITH found AS MATERIALIZED (
+            SELECT e.stream, e.version, e.position, e.content_type, {happened_at(connection)} AS time_us, {texts}
+            FROM {LISTED} {condition}
+        ), firsts AS (SELECT stream, min(version) AS first FROM found GROUP BY stream)
+        SELECT (SELECT json_group_object(s.name, first) FROM firsts JOIN stream s ON s.id = stream),
+            json_group_array(time_us), json_group_array(position),
+            json_group_array(position) FILTER (WHERE content_type = '{CBOR}'), {lists}
+        FROM found
+    """  # noqa: S608 - constants
+    row = connection.execute(sql, arguments | dict(chain.from_iterable(map(dict.items, paths.values())))).get
+    versions, times_us, positions, in_cbor = map(json.loads, row[:4])
+    columns = dict(zip(paths, map(_decoded, row[4:]), strict=True))
+    indexes = {position: index for index, position in enumerate(positions)} if in_cbor else {}
+    for position, raw in connection.execute(
+        f"SELECT e.position, e.data FROM {LISTED}", (json.dumps(in_cbor),)
+    ):
+        data = decode_payload(raw, CBOR)
+        for name, column in columns.items():
+            column[indexes[position]] = value_at(data, named[name] or ())
+    return Values(times_us, positions, *(columns.get(name, ()) for name in named)), versions
+
+
+def _decoded(text: str) -> list[Any]:
+    """Decode a JSON array of field values, with each increment replaced by its number."""
+    items: list[Any] = json.loads(text, parse_int=float)
+    return [value_at(item, ()) for item in items] if "{" in text else items
+
+
+def chain_at(connection: apsw.Connection, position: int) -> bytes | None:
+    """Return the hash that identifies the event at `position`, or None if the file has no such event."""
+    found: bytes | None = scalar(connection, "SELECT chain FROM event WHERE position = :at", at=position)
+    return found
+
+
+def changes(connection: apsw.Connection, view: ScanView, stream_id: str | None) -> tuple[Changes, str]:
+    """Return the deletes and corrections so far, of one stream or of all.
+
+    The second item is a JSON object with the first readable version of each stream that has lost events.
+    """
+    chosen = "1" if stream_id is None else "s.name = :name"
+    removed, readable_from = connection.execute(
+        "WITH hidden AS MATERIALIZED (SELECT key, value FROM json_each(:hidden)) "  # noqa: S608 - constants
+        "SELECT ifnull(sum(first), 0), json_group_object(name, first) FROM (SELECT s.name, "
+        "iif(s.tombstoned, s.version + 1, max(s.visible_from, min(s.version + 1, ifnull(h.value, 0)))) AS first "
+        f"FROM stream s LEFT JOIN hidden h ON h.key = s.name WHERE {chosen}) WHERE first > 0",
+        {"name": stream_id, "hidden": json.dumps(view.hidden)},
+    ).get
+    corrections = scalar(connection, "SELECT value FROM meta WHERE key = :key", key=CORRECTIONS)
+    return Changes(removed, corrections), readable_from

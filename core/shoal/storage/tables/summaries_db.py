@@ -1,0 +1,266 @@
+"""The file in which a node keeps the summaries of series. It is a cache: losing it costs only time.
+
+A series is stored as chunks, each of which covers a range of positions. A chunk's values are sorted by time and split
+into blocks (shoal.model.reads.blocks). Use the file from one thread at a time.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import apsw
+import msgspec
+
+from shoal.base.clock import Clock
+from shoal.model.reads.blocks import Blocks, Values
+from shoal.model.time.timestamps import Span
+from shoal.storage.disk.files import Files
+from shoal.storage.tables.database import open_connection
+
+FILE_BYTES: Final = 256 * 1024 * 1024
+MEMORY_BYTES: Final = 16 * 1024 * 1024
+"""The limit while the summaries are kept in memory, because the disk is nearly full or has failed."""
+MAX_SERIES: Final = 10_000
+IN_USE_MS: Final = 300_000
+"""A series that was used this recently is not evicted, so that series do not evict each other in turn."""
+RETRY_MS: Final = 600_000
+"""How long the disk is left alone after an error."""
+BLOCK_VALUES: Final = 256
+
+_NAME: Final = "series-1.db"
+"""Raise the number when the format or the meaning of values changes. Files with other names are deleted."""
+_SCHEMA: Final = """
+    PRAGMA locking_mode=EXCLUSIVE;
+    PRAGMA wal_autocheckpoint=256;
+    PRAGMA foreign_keys=ON;
+    CREATE TABLE IF NOT EXISTS series (id INTEGER PRIMARY KEY, key BLOB NOT NULL UNIQUE, removed, corrections);
+    CREATE TABLE IF NOT EXISTS chunk (
+        id INTEGER PRIMARY KEY, series INTEGER NOT NULL REFERENCES series ON DELETE CASCADE,
+        start, stop, anchor, chain, first_us, last_us, is_partial, blocks, versions
+    );
+    CREATE INDEX IF NOT EXISTS chunk_by_series ON chunk (series, start);
+    CREATE TABLE IF NOT EXISTS block (
+        chunk INTEGER NOT NULL REFERENCES chunk ON DELETE CASCADE, number, data, PRIMARY KEY (chunk, number)
+    )
+"""
+
+_log = logging.getLogger(__name__)
+
+
+class SummariesLostError(Exception):
+    """The file failed and was discarded. This type keeps the error from being taken for damage to a store."""
+
+
+class Changes(NamedTuple):
+    """What has changed a store's past: the number of deleted or removed events, and the encoded corrections."""
+
+    removed: int
+    corrections: str | None
+
+
+class Chunk(NamedTuple):
+    """The events of a series at the positions from `start` up to, but not including, `stop`.
+
+    - `anchor` and `chain` are the position and the hash of the last event that was read.
+    - `first_us` and `last_us` bound the times of the events, with or without a value. They are None without events.
+    - `is_partial` means that the chunk ended early because no more events were needed or stored.
+    """
+
+    start: int
+    stop: int
+    anchor: int
+    chain: bytes | None
+    first_us: int | None
+    last_us: int | None
+    is_partial: bool = False
+
+    def overlaps(self, span: Span) -> bool:
+        """Whether the chunk may have events in `span`."""
+        if self.first_us is None or self.last_us is None:
+            return False
+        return self.first_us <= span.until_us and self.last_us >= span.since_us
+
+
+class SummariesDb:
+    """The summaries of all stores of a node. They never take the last `spare_bytes` of the disk.
+
+    Call `prepare` before each use. The other methods raise SummariesLostError if the file fails.
+    """
+
+    def __init__(
+        self, directory: Path, files: Files, clock: Clock, *, spare_bytes: int, vfs: str | None
+    ) -> None:
+        self._directory = directory
+        self._files = files
+        self._clock = clock
+        self._spare_bytes = spare_bytes
+        self._vfs = vfs
+        self._connection: apsw.Connection | None = None
+        self._on_disk = False
+        self._limit_bytes = 0
+        self._retry_at_ms = 0
+        self._used_ms: dict[int, int] = {}
+
+    # -- the file --------------------------------------------------------------------------------
+
+    def prepare(self) -> None:
+        """Open the file, or a database in memory if the disk has no room. Start again if the file was deleted."""
+        with self._guarded():
+            room_bytes = 0
+            if self._clock.monotonic_ms() >= self._retry_at_ms:
+                if _NAME not in self._names() and (self._on_disk or self._connection is None):
+                    self.discard()
+                free_bytes = self._files.free_bytes(self._directory.parent) - self._spare_bytes
+                room_bytes = (free_bytes + (self._bytes() if self._on_disk else 0)) // 2
+            # The higher threshold for returning to the disk prevents switching back and forth.
+            on_disk = room_bytes > MEMORY_BYTES * (1 if self._on_disk or self._connection is None else 2)
+            self._limit_bytes = min(FILE_BYTES, room_bytes) if on_disk else MEMORY_BYTES
+            if self._connection is not None and on_disk == self._on_disk:
+                return
+            if self._connection is not None or not on_disk:
+                self.discard()
+            if on_disk:
+                self._files.mkdir(self._directory)
+                self._connection = open_connection(
+                    self._directory / _NAME, cache_bytes=512 * 1024, vfs=self._vfs
+                )
+            else:
+                self._connection = apsw.Connection(":memory:")
+            self._on_disk = on_disk
+            self._rows(_SCHEMA)
+
+    def _names(self) -> list[str]:
+        try:
+            return self._files.names(self._directory)
+        except FileNotFoundError:
+            return []
+
+    def close(self) -> None:
+        """Close the file. The next `prepare` opens it again."""
+        connection, self._connection, self._on_disk = self._connection, None, False
+        self._used_ms.clear()
+        if connection is not None:
+            connection.close(True)  # noqa: FBT003 - `force`, which is positional
+
+    def discard(self) -> None:
+        """Delete all summaries."""
+        self.close()
+        try:
+            for name in self._names():
+                with suppress(FileNotFoundError):
+                    self._files.unlink(self._directory / name)
+        except OSError as error:
+            _log.warning(
+                "cannot delete the summaries of series: %s. Delete %s yourself", error, self._directory
+            )
+            self._retry_at_ms = self._clock.monotonic_ms() + RETRY_MS
+
+    @contextmanager
+    def _guarded(self) -> Iterator[None]:
+        try:
+            yield
+        except (apsw.Error, OSError, zlib.error, msgspec.DecodeError) as error:
+            _log.warning(
+                "the summaries of series in %s failed and will be rebuilt: %s", self._directory, error
+            )
+            if isinstance(error, apsw.Error | OSError) and not isinstance(
+                error, apsw.CorruptError | apsw.NotADBError
+            ):
+                self._retry_at_ms = self._clock.monotonic_ms() + RETRY_MS
+            self.discard()
+            raise SummariesLostError from error
+
+    def _rows(self, sql: str, *arguments: Any) -> list[Any]:
+        if self._connection is None:
+            raise SummariesLostError
+        with self._guarded():
+            return self._connection.execute(sql, arguments).fetchall()
+
+    def _unpacked(self, sql: str, *arguments: Any) -> Any:
+        """Return the decoded blob that `sql` selects. zlib's checksum detects damage."""
+        rows = self._rows(sql, *arguments)
+        with self._guarded():
+            return msgspec.msgpack.decode(zlib.decompress(rows[0][0] if rows else b""))
+
+    def _bytes(self) -> int:
+        sql = (
+            "SELECT (page_count - freelist_count) * page_size "
+            "FROM pragma_page_count, pragma_freelist_count, pragma_page_size"
+        )
+        return int(self._rows(sql)[0][0])
+
+    def make_room(self) -> bool:
+        """Evict the least recently used series until the limits are met. Returns False if the rest is in use."""
+        while (
+            self._bytes() > self._limit_bytes or self._rows("SELECT count(*) FROM series")[0][0] > MAX_SERIES
+        ):
+            idle_ms = self._clock.monotonic_ms() - IN_USE_MS
+            known = [
+                (self._used_ms.get(each, idle_ms), each) for (each,) in self._rows("SELECT id FROM series")
+            ]
+            used_ms, series = min(known, default=(idle_ms + 1, 0))
+            if used_ms > idle_ms:
+                return False
+            self._rows("DELETE FROM series WHERE id = ?; PRAGMA incremental_vacuum", series)
+            self._used_ms.pop(series, None)
+        return True
+
+    # -- series and their chunks -----------------------------------------------------------------
+
+    def series(self, key: bytes, now: Changes) -> tuple[int, Changes] | None:
+        """Return the id of a series and the changes that it reflects, or None if there is no room for a new one."""
+        rows = self._rows("SELECT id, removed, corrections FROM series WHERE key = ?", key)
+        if not rows and not self.make_room():
+            return None
+        sql = "INSERT INTO series VALUES (NULL, ?, ?, ?) RETURNING id, removed, corrections"
+        series, *known = (rows or self._rows(sql, key, *now))[0]
+        self._used_ms[series] = self._clock.monotonic_ms()
+        return series, Changes(*known)
+
+    def chunks(self, series: int) -> dict[int, Chunk]:
+        """Return the chunks of a series by id, in the order of their positions."""
+        sql = f"SELECT id, {', '.join(Chunk._fields)} FROM chunk WHERE series = ? ORDER BY start"  # noqa: S608 - constants
+        return {row[0]: Chunk(*row[1:]) for row in self._rows(sql, series)}
+
+    def blocks(self, chunk: int) -> Blocks:
+        """Return the summaries of a chunk's blocks."""
+        return Blocks(*self._unpacked("SELECT blocks FROM chunk WHERE id = ?", chunk))
+
+    def values(self, chunk: int, block: int) -> Values:
+        """Return the values of one block of a chunk."""
+        return Values(*self._unpacked("SELECT data FROM block WHERE chunk = ? AND number = ?", chunk, block))
+
+    def versions(self, chunk: int) -> dict[str, int]:
+        """Map each stream in a chunk to its first version there."""
+        return dict(self._unpacked("SELECT versions FROM chunk WHERE id = ?", chunk))
+
+    def add(self, series: int, chunk: Chunk, values: Values, versions: dict[str, int]) -> int:
+        """Store a chunk, and return its id."""
+        blocks = values.split(BLOCK_VALUES)
+        row = (series, *chunk, _packed(Blocks.of(blocks)), _packed(versions))
+        packed = [*map(_packed, blocks)]
+        sql = f"BEGIN; INSERT INTO chunk VALUES (NULL{', ?' * len(row)}) RETURNING id"  # noqa: S608 - placeholders
+        ((number,),) = self._rows(sql, *row)
+        for index, data in enumerate(packed):
+            self._rows("INSERT INTO block VALUES (?, ?, ?)", number, index, data)
+        self._rows("COMMIT")
+        return int(number)
+
+    def remove(self, series: int, chunks: Iterable[int], now: Changes) -> None:
+        """Remove chunks, and record that the remaining chunks of the series reflect the changes `now`."""
+        self._rows(
+            "BEGIN; DELETE FROM chunk WHERE id IN (SELECT value FROM json_each(?)); "
+            "UPDATE series SET removed = ?, corrections = ? WHERE id = ?; COMMIT",
+            str([*chunks]),
+            *now,
+            series,
+        )
+
+
+def _packed(value: Sequence[Any] | dict[str, int]) -> bytes:
+    return zlib.compress(msgspec.msgpack.encode(value), 1)
