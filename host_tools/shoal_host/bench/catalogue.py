@@ -23,6 +23,7 @@ from shoal_host.bench.scenarios import (
     reads,
     release,
     removal,
+    series,
     subscriptions,
     wear,
     writes,
@@ -74,6 +75,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("accel", "the native and the pure versions of shoal.accel", acceleration.modules),
         Scenario("aggregate", "the aggregate of a long stream over HTTP", acceleration.long_aggregate),
         Scenario("causation", "a chain of causes in a small and a large store", causation.chain),
+        Scenario("series", "an exact series over a short and a long stream", series.repeated),
         Scenario("export", "export and import, compared with reading and appending", export.rows),
         Scenario(
             "microcontroller", "uploads from MicroPython, compared with the HTTP API", microcontroller.rows

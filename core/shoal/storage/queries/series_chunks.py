@@ -124,9 +124,8 @@ def _fields(
     versions, times_us, positions, in_cbor = map(json.loads, row[:4])
     columns = dict(zip(paths, map(_decoded, row[4:]), strict=True))
     indexes = {position: index for index, position in enumerate(positions)} if in_cbor else {}
-    for position, raw in connection.execute(
-        f"SELECT e.position, e.data FROM {LISTED}", (json.dumps(in_cbor),)
-    ):
+    sql = f"SELECT e.position, e.data FROM {LISTED}"  # noqa: S608 - constants
+    for position, raw in connection.execute(sql, {"positions": json.dumps(in_cbor)}):
         data = decode_payload(raw, CBOR)
         for name, column in columns.items():
             column[indexes[position]] = value_at(data, named[name] or ())
