@@ -131,6 +131,7 @@ class Shoald:
         served = None
         if http.tls_cert is not None and http.tls_key is not None:
             served = await asyncio.to_thread(ServedCertificate, http.tls_cert, http.tls_key)
+            self._diagnostics.certificates["https"] = lambda: served.pem
         tls = None if served is None else served.context
         others = PEER_CONNECTIONS if config.mode == "cluster" else 0
         allow_connections(config.http.max_connections + others, config.http.max_stores)
@@ -152,7 +153,7 @@ class Shoald:
         self._service.context.backups = Backups(self._node)
         fleet = self._service.context.fleet = Fleet(self._node, self._service.context.ids)
         self._attach_telemetry()
-        self._attach_diagnostics(served)
+        self._attach_diagnostics()
         self._supervisor = await stack.enter_async_context(Supervisor(clock=clock))
         if served is not None:
             self._watches.append(served.watch)
@@ -261,11 +262,9 @@ class Shoald:
         metrics.attach()
         self._stack.callback(_quietly, metrics.detach)
 
-    def _attach_diagnostics(self, served: ServedCertificate | None) -> None:
+    def _attach_diagnostics(self) -> None:
         """Give the HTTP API access to the recent log, the disk wear estimate, and the certificates in use."""
         diagnostics = self._service.context.diagnostics = self._diagnostics
-        if served is not None:
-            diagnostics.certificates["https"] = lambda: served.pem
         warm_up = asyncio.get_running_loop().call_later(WARM_UP_S, diagnostics.wear.end_warm_up)
         self._stack.callback(warm_up.cancel)
 
