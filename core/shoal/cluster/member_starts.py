@@ -7,7 +7,7 @@ runs from an old copy. `stale_members` handles such a member.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -59,6 +59,10 @@ class MemberProcesses:
     def all(self) -> tuple[KnownProcess, ...]:
         """All known processes, sorted by node id."""
         return tuple(self._known[node_id] for node_id in sorted(self._known))
+
+    def keep_only(self, node_ids: Collection[str]) -> None:
+        """Forget the nodes that are no longer members, so that they cannot displace a member in `restore`."""
+        self._known = {node_id: known for node_id, known in self._known.items() if node_id in node_ids}
 
     def restore(self, lives: Sequence[KnownProcess]) -> None:
         """Restore the record of each member's latest process, as saved before this node restarted."""

@@ -42,7 +42,7 @@ from shoal.peers.hello import (
 )
 from shoal.peers.known_peers import next_boot
 from shoal.peers.transport import PeerTransport
-from shoal.raft.membership import voters
+from shoal.raft.membership import MEMBERS_MAX, voters
 from shoal.raft.messages import AskVote, Message
 from shoal.raft.state import Own
 from shoal.storage.disk.workers import run_job
@@ -357,6 +357,8 @@ class StaleMemberDetector:
             seen = members.discovered.get(member.node_id)
             if seen is not None and seen.hello.incarnation == member.incarnation:
                 self._processes.remember(seen)
+        if len(self._processes.all()) > MEMBERS_MAX:
+            self._processes.keep_only({member.node_id for member in members.configuration.members})
         self._update_vote_eligibility()
         if self._later_boot is not None:
             self._start(self._record_data_loss)

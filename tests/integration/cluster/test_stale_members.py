@@ -6,9 +6,10 @@ import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import msgspec
 import pytest
 
-from shoal.cluster.member_starts import MEMBER_STARTS_FILE
+from shoal.cluster.member_starts import MEMBER_STARTS_FILE, KnownProcess, StartsRecord
 from shoal.raft import membership
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 
@@ -133,3 +134,19 @@ async def test_a_restart_is_not_mistaken_for_an_old_image(cluster: InProcessClus
     assert all(
         len(membership.voters(configuration)) == 3 for index, configuration in changes if index >= grown
     )
+
+
+async def test_records_of_former_members_do_not_displace_those_of_members(cluster: InProcessCluster) -> None:
+    await cluster.grow()
+    await cluster.stop("n2")
+    card = cluster.directory / "n2"
+    former = tuple(KnownProcess(f"a{number}", b"old", b"run", 1) for number in range(membership.MEMBERS_MAX))
+
+    def saved() -> StartsRecord:
+        return msgspec.json.decode((card / MEMBER_STARTS_FILE).read_bytes(), type=StartsRecord)
+
+    (card / MEMBER_STARTS_FILE).write_bytes(
+        msgspec.json.encode(msgspec.structs.replace(saved(), lives=former))
+    )
+    await cluster.start("n2")
+    await until(lambda: {"n1", "n3"} <= {known.node_id for known in saved().lives[: len(former)]})
