@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import secrets
 import socket
 from collections.abc import Callable, Sequence
@@ -144,12 +145,31 @@ def free_ports(count: int) -> list[int]:
     found: list[int] = []
     while len(found) < count:
         port = _PORTS.start + secrets.randbelow(len(_PORTS))
-        with socket.socket() as probe, suppress(OSError):
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            probe.bind(("127.0.0.1", port))
-            if port not in found:
-                found.append(port)
+        if port not in found and _reserve(port):
+            found.append(port)
     return found
+
+
+def _reserve(port: int) -> bool:
+    """Keep other callers from choosing `port` for about a minute, and return whether it was free.
+
+    A closed connection leaves the port in TIME_WAIT. Servers can still bind it, because they set SO_REUSEADDR.
+    """
+    with socket.socket() as probe, socket.socket() as client:
+        try:
+            probe.bind(("127.0.0.1", port))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            return False
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        probe.listen(1)
+        probe.settimeout(0)
+        client.settimeout(0)
+        client.connect_ex(("127.0.0.1", port))
+        with suppress(BlockingIOError):  # some systems connect later; the port is free all the same
+            probe.accept()[0].close()
+    return True
 
 
 def free_port() -> int:

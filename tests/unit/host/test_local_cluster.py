@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from itertools import chain, count
 
 import aiohttp
 import psutil
@@ -12,6 +13,7 @@ import pytest
 from shoal.errors import ConfigError
 from shoal.security.identity import load_identity
 from shoal_host.commands.dev.up_cluster import run_keys
+from shoal_host.local import cluster_layout
 from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import (
     Place,
@@ -165,3 +167,14 @@ def test_up_does_not_mix_a_single_node_and_a_cluster(tmp_path) -> None:
     assert result.exit_code == 2
     assert "holds a single node" in result.stderr
     assert not (tmp_path / "one" / "tls").exists()
+
+
+async def test_a_chosen_port_is_not_chosen_again_and_a_server_can_use_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    (port,) = free_ports(1)
+    offsets = chain([port - cluster_layout._PORTS.start], count())
+    monkeypatch.setattr(cluster_layout.secrets, "randbelow", lambda _: next(offsets))
+    assert free_ports(1) != [port]
+    async with await asyncio.start_server(lambda *_: None, "127.0.0.1", port) as server:
+        assert server.is_serving()
