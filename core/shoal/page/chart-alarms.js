@@ -3,9 +3,9 @@
 import { matches, sameField } from "./series.js";
 import { status } from "./status.js";
 
-/** The limits of the alarms that watch the lines of `series`, and the periods in which they fired. */
+/** The limits and texts that alarms watch for in `series`, and the periods in which they fired. */
 export function alarmsOf(series) {
-	const [limits, firings] = [new Map(), []];
+	const [limits, texts, firings] = [new Map(), [], []];
 	for (const { name, condition, full_condition, firing, past = [] } of status.alarms) {
 		const { kind, stream, types, field, ...rule } = full_condition ?? condition;
 		for (const { query, lines, factor, states } of series) {
@@ -14,10 +14,11 @@ export function alarmsOf(series) {
 			if (kind === "value" ? !sameField(field, query.field) : kind !== "silent") continue;
 			for (const side of ["above", "below"])
 				if (rule[side] != null && !states) limits.set(name + side, { name, side, value: rule[side] * factor });
+			if (rule.equals != null) texts.push({ name, value: rule.equals });
 			for (const { subject, since, until } of [...past, ...firing])
 				if (watched.includes(subject))
 					firings.push({ name, from: Date.parse(since), until: until ? Date.parse(until) : Infinity });
 		}
 	}
-	return { limits: [...limits.values()], firings };
+	return { limits: [...limits.values()], texts, firings };
 }

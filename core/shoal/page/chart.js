@@ -3,7 +3,7 @@
 import { alarmsOf } from "./chart-alarms.js";
 import { h, patch } from "./dom.js";
 import { happenedMs } from "./fields.js";
-import { count, dateTime, duration, visible } from "./format.js";
+import { dateTime, duration, visible } from "./format.js";
 import { onEvents } from "./live.js";
 import { bandShapes, box, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
 import { coalesced, repeat } from "./polling.js";
@@ -19,6 +19,11 @@ const DRAG_PIXELS = 8;
 
 const iso = (ms) => new Date(ms).toISOString();
 const key = (style) => h("svg", { class: `key ${style}`, "aria-hidden": "true" }, path("", "M0,6H24"));
+
+const alarmNames = (firings) =>
+	[...new Set(firings.map(({ name }) => name))].map((name) =>
+		h("span", {}, key("firing"), "Alarm ", text(name), " fired"),
+	);
 
 export class Chart {
 	#values = h("div", { class: "row values" });
@@ -105,7 +110,7 @@ export class Chart {
 		const { from = this.range === Infinity ? first : now - this.range, until = now } = this.range;
 		const end = Math.min(now, until);
 		Object.assign(this, { from, until });
-		for (const { points } of all) while (points[1]?.ms < from) points.shift();
+		for (const line of all) line.dropBefore(from);
 		const points = lines.flatMap((line) => line.points.filter(({ ms }) => ms + line.silentMs >= from));
 		const values = points.flatMap(({ min, max, last }) => [min, max, last]);
 		const states = typeof values[0] === "string" ? [...new Set(values)].sort() : null;
@@ -113,14 +118,14 @@ export class Chart {
 		const firings = alarms.firings.filter((each) => each.until >= from && each.from <= until);
 		const x = (ms) => percent(ms, from, until);
 		const style = (line) => (states ? "" : lineStyle(all.indexOf(line)));
-		this.#view = { lines, end, x, style, firings };
+		this.#view = { lines, end, x, style, firings, rules: alarms.texts };
 
 		let [shapes, labels, ticks, summary] = [[], [], [], this.#whyEmpty()];
 		if (states) {
 			[shapes, labels] = bandShapes(lines, states, end, x, this.#width);
 			summary = `States: ${visible(states.join(", "), 200)}`;
 		} else if (values.length) [shapes, labels, ticks, summary] = this.#numbers(values, alarms.limits);
-		const times = timeTicks(from, until, Math.max(3, this.#width / 80));
+		const times = timeTicks(from, until, Math.max(4, this.#width / 80));
 		patch(
 			this.#shapes,
 			path("grid", `M0,100H100${times.map(([ms]) => `M${x(ms)},0V100`).join("")}`),
@@ -208,10 +213,10 @@ export class Chart {
 	#describe(hasValues, summary) {
 		if (this.error) return problem(this.error);
 		if (!this.#dueMs) return hint("Loading…");
-		const { firings } = this.#view;
 		const notes = [
 			(!this.small || !hasValues) && h("span", {}, summary),
-			firings.length > 0 && h("span", {}, key("firing"), `Alarms fired ${count(firings.length, "time")}.`),
+			alarmNames(this.#view.firings),
+			this.#view.rules.map(({ name, value }) => h("span", {}, "Alarm ", text(name), " watches for ", text(value), ".")),
 			this.sampled && " This is a sample, so short peaks may be missing. The exact values follow.",
 			this.series.some(({ response }) => response.next) && " More streams match. Narrow the pattern to see them.",
 		];
@@ -235,20 +240,19 @@ export class Chart {
 		);
 		const value = ({ line, min, max, mean }) =>
 			h(
-				"div",
+				"span",
 				{},
 				line.label && [style(line) && key(style(line)), text(line.label, 30), " "],
 				h("b", {}, this.#format(mean)),
 				min !== max && ` (${this.#format(min)} ${y ? "to" : "and"} ${this.#format(max)})`,
 			);
 		const slack = (this.until - this.from) / 100;
-		const fired = firings.filter((each) => each.from - slack <= ms && ms <= each.until + slack).map(({ name }) => name);
-		const alarms = [...new Set(fired)].map((name) => h("div", {}, key("firing"), "Alarm ", text(name)));
+		const fired = firings.filter((each) => each.from - slack <= ms && ms <= each.until + slack);
 		patch(
 			this.#tip,
-			ms !== null && [`${dateTime(new Date(ms))}: `, read.length ? read.map(value) : "no value", alarms],
+			ms !== null && [`${dateTime(new Date(ms))}: `, read.length ? read.map(value) : "no value", alarmNames(fired)],
 		);
-		this.#tip.classList.toggle("left", x(ms) > 50);
+		this.#tip.style.setProperty("--x", `${x(ms)}%`);
 	}
 
 	#listen() {

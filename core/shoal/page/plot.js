@@ -60,7 +60,7 @@ export function bandShapes(lines, states, until, x, width) {
 	const [shapes, names] = [[], []];
 	for (const [index, line] of lines.entries()) {
 		const [top, bottom] = [(index + (line.label ? 0.45 : 0.1)) * height, (index + 0.9) * height];
-		if (line.label) names.push(label("name", 0, top, visible(line.label, 40)));
+		if (line.label) names.push(label("name", 0, top, visible(line.label, width / 13)));
 		// Short periods are drawn last, so that long ones do not cover them.
 		for (const { state, left, right } of periods(line, until, x).sort((a, b) => a.left - a.right - b.left + b.right)) {
 			shapes.push(path(`state ${stateStyle(state, states)}`, box(left, right, top, bottom)));

@@ -48,6 +48,13 @@ class Line {
 		return runs;
 	}
 
+	/** The last point before `from` stays if its value holds, or if it is the only one. */
+	dropBefore(from) {
+		const { points } = this;
+		const kept = this.held || typeof points[0]?.last === "string" ? 1 : 0;
+		while (points.length > 1 && points[kept].ms < from) points.shift();
+	}
+
 	merge(point, intervalMs) {
 		const index = this.points.findLastIndex(({ start }) => start <= point.ms);
 		const known = this.points[index];

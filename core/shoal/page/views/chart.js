@@ -63,10 +63,15 @@ export async function chartView(parameters, signal) {
 			mayEverywhere("admin") && alarmButton(chart, lines[0].query),
 			!parameters.lines && addToDashboard({ title, unit, query: chart.series[0].query }),
 		),
-		row(ranges, move("Earlier", -0.5, -0.5), move("Later", 0.5, 0.5), move("Zoom out", -0.5, 0.5)),
+		row(ranges),
 		chart.element,
+		row(
+			move("Earlier", -0.5, -0.5),
+			move("Later", 0.5, 0.5),
+			move("Zoom out", -0.5, 0.5),
+			hint("Drag across the chart to zoom in."),
+		),
 		settings(chart, parameters.lines ? null : query, go),
-		hint("Drag across the chart to zoom in. A pattern such as `room-*` draws a line for each stream."),
 	];
 }
 
@@ -92,15 +97,16 @@ function settings(chart, query, go) {
 		const changes = { field: typed.field };
 		if (instant("from") !== shown.from || instant("until") !== shown.until)
 			Object.assign(changes, { range: null, from: from.toISOString(), until: until.toISOString() });
-		if (query && typed.field !== query.field) Object.assign(changes, { title: null, unit: null });
+		if (query && typed.field !== query.field)
+			Object.assign(changes, { title: null, type: null, unit: null, min_field: null, max_field: null });
 		if (query && typed.streams !== streams) {
-			Object.assign(changes, { title: null, stream: null, stream_pattern: null });
+			Object.assign(changes, { title: null, type: null, stream: null, stream_pattern: null });
 			changes[/[*?]/.test(typed.streams) ? "stream_pattern" : "stream"] = typed.streams;
 		}
 		go(changes);
 	}
 	const source = query && [
-		field("Stream or pattern", "streams", { required: true, value: streams }),
+		field("Stream or pattern", "streams", { required: true, placeholder: "room-*", value: streams }),
 		field("Field", "field", { required: true, value: query.field }),
 	];
 	const element = form([source, time("From", "from"), time("To", "until")], "Show", show);
