@@ -28,7 +28,7 @@ const alarmNames = (firings) =>
 export class Chart {
 	#values = h("div", { class: "row values" });
 	#yAxis = h("div", { class: "axis", "aria-hidden": "true" });
-	#shapes = h("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none" });
+	#shapes = h("svg", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": "true" });
 	#cursor = this.#shapes.cloneNode();
 	#labels = h("g");
 	#tip = h("div", { class: "tip" });
