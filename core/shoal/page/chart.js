@@ -22,7 +22,7 @@ const key = (style) => h("svg", { class: `key ${style}`, "aria-hidden": "true" }
 
 const alarmNames = (firings) =>
 	[...new Set(firings.map(({ name }) => name))].map((name) =>
-		h("span", {}, key("firing"), "Alarm ", text(name), " fired"),
+		h("span", {}, key("firing"), "Alarm ", text(name), " fired."),
 	);
 
 export class Chart {
