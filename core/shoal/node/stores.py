@@ -250,6 +250,7 @@ class Stores:
             self._summaries_worker,
             readers,
             history=context.history,
+            head=lambda: context.memory.state.position,
             timeout_ms=settings.timeout_ms,
         )
         self._open[name] = LocalStore(context, self._summaries[name])

@@ -51,7 +51,8 @@ class _NoRoomError(Exception):
 class StoreSummaries:
     """The summaries of one store. Implements `shoal.store.streams.scans.Summaries`.
 
-    `worker` has one thread, and is the only user of `db`. `history` returns the id of the store's timeline.
+    `worker` has one thread, and is the only user of `db`. `history` returns the id of the store's timeline,
+    and `head` returns the position of its last event.
     """
 
     def __init__(
@@ -61,12 +62,14 @@ class StoreSummaries:
         readers: StoreReaders,
         *,
         history: Callable[[], str],
+        head: Callable[[], int],
         timeout_ms: int,
     ) -> None:
         self._db = db
         self._worker = worker
         self._readers = readers
         self._history = history
+        self._head = head
         self._timeout_ms = timeout_ms
         self._waiting: dict[bytes, tuple[Callable[[], ScanView], SeriesQuery]] = {}
         self._building: asyncio.Task[None] | None = None
@@ -99,10 +102,10 @@ class StoreSummaries:
             key = next(iter(self._waiting))
             view, query = self._waiting.pop(key)
             try:
-                began, before = time.monotonic(), view()
-                if await self._step(before, query._replace(points=1)) is None:
+                began, head = time.monotonic(), self._head()
+                if await self._step(view(), query._replace(points=1)) is None:
                     self._waiting.setdefault(key, (view, query))
-                if view().base != before.base:
+                if self._head() != head:
                     await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
             except (_NoRoomError, SummariesLostError):
                 continue  # already logged; the next request tries again
