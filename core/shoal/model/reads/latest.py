@@ -84,6 +84,7 @@ def _described(event_type: str, steps: FieldPath, values: list[tuple[int, Any]])
     except InvalidRequest:  # a series could not be asked for this field
         return None
     kind: Literal["number", "boolean", "text"]
+    kept: list[tuple[int, Any]]
     numbers = [(at, number_in(value)) for at, value in values if not isinstance(value, bool)]
     if kept := [(at, number) for at, number in numbers if number is not None]:
         kind = "number"
