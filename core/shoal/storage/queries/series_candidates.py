@@ -84,9 +84,10 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
         if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
             return positions, False
     parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
-    part, positions = min(
-        ((each, _listed(connection, each)) for each in parts), key=lambda both: len(both[1])
-    )
+    part, positions = parts[0], _listed(connection, parts[0], EXACT_ROWS + 1)
+    # The type's index helps only if it lists fewer events than the stream's, so it is read no further than that.
+    if len(parts) > 1 and len(fewer := _listed(connection, parts[1], len(positions))) < len(positions):
+        part, positions = parts[1], fewer
     if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
         return positions, False
     return sorted({*_sample(connection, part, span), *_newest(connection, view, query, positions)}), True
@@ -112,7 +113,11 @@ def _index_parts(
     parts = []
     if query.stream_id is not None:
         number = scalar(connection, "SELECT id FROM stream WHERE name = :name", name=query.stream_id)
-        versions = [_versions(connection, query.stream_id, positions) for positions in ranges]
+        # Each range costs two binary searches, so skip the ranges before the stream's first and after its last event.
+        end = "ifnull((SELECT position FROM event WHERE stream = :number ORDER BY version {} LIMIT 1), 0)"
+        first, last = scalar(connection, f"SELECT {end.format('ASC')}, {end.format('DESC')}", number=number)
+        near = [positions for positions in ranges if positions.start <= last and positions.stop > first]
+        versions = [_versions(connection, query.stream_id, positions) for positions in near]
         parts.append(_IndexPart("stream", number, "version", [*filter(None, versions)]))
         # `only_sample` is set after the exact query was too slow. For a token that is limited to some streams, skip the
         # type index then, because that index also lists the events of all other streams.
@@ -129,14 +134,14 @@ def _versions(connection: apsw.Connection, stream_id: str, positions: range) -> 
     return range(*(version_after(connection, stream_id, end) or 0 for end in ends))
 
 
-def _listed(connection: apsw.Connection, part: _IndexPart) -> list[int]:
-    """Return up to `EXACT_ROWS` + 1 positions of `part`, in descending order. Only the index is read."""
+def _listed(connection: apsw.Connection, part: _IndexPart, most: int) -> list[int]:
+    """Return up to `most` positions of `part`, in descending order. Only the index is read."""
     sql = (
         f"SELECT json_group_array(position) FROM ({part.newest_first('BETWEEN :low AND :high')} LIMIT :left)"  # noqa: S608 - constants
     )
     found: list[int] = []
     for keys in part.ranges:
-        left = EXACT_ROWS + 1 - len(found)
+        left = most - len(found)
         found += json.loads(
             scalar(connection, sql, number=part.number, low=keys[0], high=keys[-1], left=left)
         )
