@@ -18,12 +18,20 @@ from shoal.http.service import ROUTES
 from tests.support.fakes.served_subscriptions import Served, subscription_node
 
 STORE_ROUTES = [route for route in ROUTES if route.of_store]
-REQUIRED = {"/streams/{stream_id}/version_at": "?at=1", "/scavenge": "?pattern=s", "/series": "?field=n"}
+REQUIRED = {
+    "/streams/{stream_id}/version_at": "?at=1",
+    "/scavenge": "?pattern=s",
+    "/series": "?field=n",
+    # The store in memory cannot serve these reads, so they end while they wait for a position.
+    "/latest": "?wait_for=9&wait_ms=0",
+    "/dashboard": "?wait_for=9&wait_ms=0",
+}
 IDS = {"stream_id": "orders", "version": "0", "event_id": "id", "id": "c", "name": "s", "correction": "c"}
 
 
 def path_of(route: Any) -> str:
-    return f"/v1{route.path}{REQUIRED.get(route.path, '')}".format(**IDS)
+    query = "" if route.method == "PUT" else REQUIRED.get(route.path, "")
+    return f"/v1{route.path}{query}".format(**IDS)
 
 
 @pytest_asyncio.fixture
