@@ -18,121 +18,122 @@ const shortened = (title) => [...title].slice(0, TITLE_CHARACTERS).join("");
 
 /** Apply `edit` to the newest charts. If somebody else saves first, it is applied again, so both changes are kept. */
 async function change(edit) {
-  const path = inStore("dashboard");
-  for (let attempt = 1; ; attempt++) {
-    const { charts, revision } = await request("GET", path);
-    try {
-      return await request("PUT", path, { body: { charts: edit(charts), revision } });
-    } catch (error) {
-      if (error.fields?.code !== "already-exists" || attempt === ATTEMPTS) throw error;
-    }
-  }
+	const path = inStore("dashboard");
+	for (let attempt = 1; ; attempt++) {
+		const { charts, revision } = await request("GET", path);
+		try {
+			return await request("PUT", path, { body: { charts: edit(charts), revision } });
+		} catch (error) {
+			if (error.fields?.code !== "already-exists" || attempt === ATTEMPTS) throw error;
+		}
+	}
 }
 
 const titleAndUnit = ({ title, unit }) => [
-  field("Title", "title", { required: true, maxlength: TITLE_CHARACTERS, value: shortened(title) }),
-  field("Unit", "unit", { maxlength: 16, value: unit }),
+	field("Title", "title", { required: true, maxlength: TITLE_CHARACTERS, value: shortened(title) }),
+	field("Unit", "unit", { maxlength: 16, value: unit }),
 ];
 
 /** A button that adds a chart to the dashboard, or false if the token may not do that. */
 export function addToDashboard({ title, unit, query: { stream, stream_pattern, type, field } }) {
-  const query = { stream, stream_pattern, type: type || undefined, field };
-  async function add(values) {
-    const added = { ...values, query };
-    await change((charts) => {
-      const index = charts.findIndex((each) => keyOf(each) === keyOf(added));
-      return index < 0 ? [...charts, added] : charts.with(index, added);
-    });
-    location.assign(address("now"));
-  }
-  const content = () => [hint("The chart appears in Now, in every browser."), titleAndUnit({ title, unit })];
-  return mayEverywhere("admin") && button("Add to dashboard", () => ask("Add to dashboard", content(), "Add", add));
+	const query = { stream, stream_pattern, type: type || undefined, field };
+	async function add(values) {
+		const added = { ...values, query };
+		await change((charts) => {
+			const index = charts.findIndex((each) => keyOf(each) === keyOf(added));
+			return index < 0 ? [...charts, added] : charts.with(index, added);
+		});
+		location.assign(address("now"));
+	}
+	const content = () => [hint("The chart appears in Now, in every browser."), titleAndUnit({ title, unit })];
+	return mayEverywhere("admin") && button("Add to dashboard", () => ask("Add to dashboard", content(), "Add", add));
 }
 
 function askToEdit(chart, index, total, refresh) {
-  const indexIn = (charts) => charts.findIndex((each) => keyOf(each) === keyOf(chart));
-  const save = ({ title, unit, position }) =>
-    change((charts) => {
-      const from = indexIn(charts);
-      if (from < 0) throw new Error("Somebody has removed this chart meanwhile. Add it again from its stream.");
-      // What the user left alone keeps its newest value, which somebody else may have set.
-      const [edited] = charts.splice(from, 1);
-      if (title !== chart.title) edited.title = title;
-      if (unit !== chart.unit) edited.unit = unit;
-      return charts.toSpliced(Number(position) === index ? from : position, 0, edited);
-    });
-  const remove = () => change((charts) => charts.filter((each) => keyOf(each) !== keyOf(chart))).then(refresh);
-  function askToRemove({ target }) {
-    target.closest("dialog").remove();
-    ask("Remove chart?", h("p", {}, "It disappears from every browser. Its events are kept."), "Remove", remove);
-  }
-  const positions = Array.from({ length: total }, (_, each) => [each, `${each + 1} of ${total}`]);
-  const position = labelled("Position", select({ name: "position" }, positions, index));
-  const content = [titleAndUnit(chart), position, button("Remove chart", askToRemove)];
-  ask("Edit chart", content, "Save", (values) => save(values).finally(refresh));
+	const indexIn = (charts) => charts.findIndex((each) => keyOf(each) === keyOf(chart));
+	const save = ({ title, unit, position }) =>
+		change((charts) => {
+			const from = indexIn(charts);
+			if (from < 0) throw new Error("Somebody has removed this chart meanwhile. Add it again from its stream.");
+			// What the user left alone keeps its newest value, which somebody else may have set.
+			const [edited] = charts.splice(from, 1);
+			if (title !== chart.title) edited.title = title;
+			if (unit !== chart.unit) edited.unit = unit;
+			return charts.toSpliced(Number(position) === index ? from : position, 0, edited);
+		});
+	const remove = () => change((charts) => charts.filter((each) => keyOf(each) !== keyOf(chart))).then(refresh);
+	function askToRemove({ target }) {
+		target.closest("dialog").remove();
+		ask("Remove chart?", h("p", {}, "It disappears from every browser. Its events are kept."), "Remove", remove);
+	}
+	const positions = Array.from({ length: total }, (_, each) => [each, `${each + 1} of ${total}`]);
+	const position = labelled("Position", select({ name: "position" }, positions, index));
+	const content = [titleAndUnit(chart), position, button("Remove chart", askToRemove)];
+	ask("Edit chart", content, "Save", (values) => save(values).finally(refresh));
 }
 
 const pinsKey = () => `pins/${session.store}`;
 
 /** This browser's pins, as charts. A pin for all streams gets one line for each. */
 function pins() {
-  return JSON.parse(localStorage.getItem(pinsKey()) ?? "[]").map(({ query: { stream, type, field }, unit }) => ({
-    title: shortened(`${stream || type}: ${keysOf(field).join(" ")}`),
-    unit,
-    query: { ...(stream ? { stream } : { stream_pattern: "*" }), type, field },
-  }));
+	return JSON.parse(localStorage.getItem(pinsKey()) ?? "[]").map(({ query: { stream, type, field }, unit }) => ({
+		title: shortened(`${stream || type}: ${keysOf(field).join(" ")}`),
+		unit,
+		query: { ...(stream ? { stream } : { stream_pattern: "*" }), type, field },
+	}));
 }
 
 function offerPins(pinned, refresh) {
-  function forget() {
-    localStorage.removeItem(pinsKey());
-    refresh();
-  }
-  const missing = (charts) => pinned.filter((pin) => !charts.some((each) => keyOf(each) === keyOf(pin)));
-  const share = () => change((charts) => [...charts, ...missing(charts)]).then(forget);
-  return notice(
-    row(
-      h("span", {}, `This browser has ${count(pinned.length, "pinned chart")} that other browsers do not show.`),
-      mayEverywhere("admin") && confirmed("Share pins", "They move to the dashboard, which every browser shows.", share),
-      confirmed("Discard pins", "This browser forgets them. No events are removed.", forget),
-    ),
-  );
+	function forget() {
+		localStorage.removeItem(pinsKey());
+		refresh();
+	}
+	const missing = (charts) => pinned.filter((pin) => !charts.some((each) => keyOf(each) === keyOf(pin)));
+	const share = () => change((charts) => [...charts, ...missing(charts)]).then(forget);
+	return notice(
+		row(
+			h("span", {}, `This browser has ${count(pinned.length, "pinned chart")} that other browsers do not show.`),
+			mayEverywhere("admin") &&
+				confirmed("Share pins", "They move to the dashboard, which every browser shows.", share),
+			confirmed("Discard pins", "This browser forgets them. No events are removed.", forget),
+		),
+	);
 }
 
 /** The dashboard's `element` and its `charts`. It follows edits, and calls `changed` after it has replaced `charts`. */
 export function dashboard(rangeMs, changed, signal) {
-  const [content, errors] = [stack(), stack()];
-  const view = { element: stack(content, errors), charts: [] };
-  view.element.hidden = true;
-  let [shared, shown] = [[], "[[],[]]"];
+	const [content, errors] = [stack(), stack()];
+	const view = { element: stack(content, errors), charts: [] };
+	view.element.hidden = true;
+	let [shared, shown] = [[], "[[],[]]"];
 
-  function build(pinned) {
-    const edit = (chart, index) =>
-      index < shared.length &&
-      mayEverywhere("admin") &&
-      button("Edit", () => askToEdit(chart, index, shared.length, refresh));
-    view.charts = [...shared, ...pinned].map(
-      (chart, index) => new Chart({ ...chart, lines: [{ query: chart.query }], control: edit(chart, index) }, rangeMs),
-    );
-    const grid = cards(view.charts.map((chart) => chart.element));
-    content.replaceChildren(h("h2", {}, "Dashboard"), pinned.length ? offerPins(pinned, refresh) : "", grid);
-    changed();
-  }
+	function build(pinned) {
+		const edit = (chart, index) =>
+			index < shared.length &&
+			mayEverywhere("admin") &&
+			button("Edit", () => askToEdit(chart, index, shared.length, refresh));
+		view.charts = [...shared, ...pinned].map(
+			(chart, index) => new Chart({ ...chart, lines: [{ query: chart.query }], control: edit(chart, index) }, rangeMs),
+		);
+		const grid = cards(view.charts.map((chart) => chart.element));
+		content.replaceChildren(h("h2", {}, "Dashboard"), pinned.length ? offerPins(pinned, refresh) : "", grid);
+		changed();
+	}
 
-  const refresh = coalesced(async () => {
-    let failure = null;
-    try {
-      shared = (await read(inStore("dashboard"))).charts;
-      const pinned = pins();
-      const state = JSON.stringify([shared, pinned]);
-      if (state !== shown) build(pinned);
-      shown = state;
-    } catch (error) {
-      if (error.fields?.code !== "unreachable") failure = error; // the header warns of that
-    }
-    patch(errors, failure && problem(failure));
-    view.element.hidden = !view.charts.length && !failure;
-  });
-  repeat(signal, POLL_MS, refresh);
-  return view;
+	const refresh = coalesced(async () => {
+		let failure = null;
+		try {
+			shared = (await read(inStore("dashboard"))).charts;
+			const pinned = pins();
+			const state = JSON.stringify([shared, pinned]);
+			if (state !== shown) build(pinned);
+			shown = state;
+		} catch (error) {
+			if (error.fields?.code !== "unreachable") failure = error; // the header warns of that
+		}
+		patch(errors, failure && problem(failure));
+		view.element.hidden = !view.charts.length && !failure;
+	});
+	repeat(signal, POLL_MS, refresh);
+	return view;
 }

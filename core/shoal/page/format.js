@@ -11,7 +11,6 @@ export function number(value) {
 }
 
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
-export const withUnit = (unit) => (value) => `${number(value)} ${unit}`.trim();
 
 export function bytes(value) {
 	const power = Math.min(4, Math.floor(Math.log10(Math.max(1, value)) / 3));

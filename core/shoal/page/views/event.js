@@ -3,10 +3,9 @@
 import { inStore, read } from "../api.js";
 import { causationCard } from "../causation-graph.js";
 import { eventList, streamLink } from "../event-list.js";
-import { happenedMs } from "../fields.js";
+import { happenedMs, numericFields } from "../fields.js";
 import { number } from "../format.js";
-import { pinButton } from "../pins.js";
-import { address, card, cards, facts, heading, link, payload, row, stack, text, time } from "../widgets.js";
+import { card, cards, facts, heading, link, payload, row, stack, text, time } from "../widgets.js";
 
 const ID_CHARACTERS = 1024;
 
@@ -22,10 +21,7 @@ export async function eventView({ stream, version, id }) {
 		return [heading("Several streams have an event with this id"), card(null, choices)];
 	}
 	return [
-		heading(
-			["Event ", text(event.event_type, 40)],
-			pinButton(() => location.assign(address("now")), event),
-		),
+		heading(["Event ", text(event.event_type, 40)]),
 		cards(
 			stack(card("Details", details(event)), card("Metadata", payload(event, "metadata"))),
 			stack(card("Data", payload(event, "data")), await causationCard(event)),
@@ -36,6 +32,8 @@ export async function eventView({ stream, version, id }) {
 function details(event) {
 	const { correlation_id, causation_id } = event.metadata ?? {};
 	const isId = (value) => typeof value === "string" && value.length > 0 && value.length <= ID_CHARACTERS;
+	const query = { stream: event.stream_id, type: event.event_type };
+	const charts = numericFields(event.data).map((field) => link("chart", { ...query, field }, text(field, 40)));
 	return facts({
 		Type: link("events", { type: event.event_type }, text(event.event_type, ID_CHARACTERS)),
 		Stream: streamLink(event.stream_id),
@@ -44,6 +42,7 @@ function details(event) {
 		Time: time(happenedMs(event)),
 		Id: text(event.event_id, ID_CHARACTERS),
 		Tags: event.tags?.length > 0 && row(event.tags.map((tag) => link("events", { tag }, text(tag, ID_CHARACTERS)))),
+		Charts: charts.length > 0 && row(charts),
 		Correlation: isId(correlation_id) && link("related", { correlation_id }, text(correlation_id)),
 		"Caused by": isId(causation_id) && link("event", { id: causation_id }, text(causation_id)),
 		Effects: link("related", { causation_id: event.event_id }, "Events that this one caused"),

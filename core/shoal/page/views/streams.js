@@ -1,20 +1,33 @@
-// The list of streams, and one stream with its history, its snapshots and its aggregate.
+// The list of streams, and one stream with its charts, its history, its snapshots and its aggregate.
 
-import { inStore, read } from "../api.js";
+import { get, inStore, read } from "../api.js";
+import { Chart, keepLive } from "../chart.js";
+import { csvButton } from "../csv.js";
 import { h } from "../dom.js";
 import { EVENT_COLUMNS, PAGE_EVENTS, streamLink } from "../event-list.js";
-import { count, number } from "../format.js";
+import { count, duration, number, visible } from "../format.js";
 import { field, labelled, searchForm } from "../forms.js";
 import { region } from "../polling.js";
+import { RANGES, rangeLinks } from "../ranges.js";
+import { fieldCharts, fittingRange } from "../sensors.js";
+import { boardNowMs } from "../status.js";
 import { address, card, cards, heading, hint, json, link, payload, row, table, text, time } from "../widgets.js";
 import { appendButton } from "./append.js";
 
 const PAGE_STREAMS = 50;
 const SHOWN_SNAPSHOTS = 20;
+const SHOWN_FIELDS = 20;
+
+const latest = (query) => get(inStore("latest"), { ...query, consistency: "local" });
 
 export async function streamsView({ prefix, after }) {
-	const { streams, next } = await read(inStore("streams"), { prefix, after, limit: PAGE_STREAMS });
-	const columns = { Stream: (each) => streamLink(each.stream_id), Version: (each) => number(each.version) };
+	const { streams, next } = await latest({ prefix, after, limit: PAGE_STREAMS });
+	const columns = {
+		Stream: (each) => streamLink(each.stream_id),
+		"Last event": (each) => each.time && time(each.time),
+		Age: (each) => each.time && duration(Math.max(0, boardNowMs() - each.epoch_us / 1000) / 1000),
+		Version: (each) => number(each.version),
+	};
 	const empty = prefix
 		? "No stream begins with that. Try a shorter text."
 		: "There are no streams yet. Appending an event creates one.";
@@ -31,23 +44,65 @@ export async function streamsView({ prefix, after }) {
 	];
 }
 
-export async function streamView({ id, from }) {
+export async function streamView({ id, from, range }, signal) {
 	const page = await read(inStore("streams", id), { from, direction: "backward", limit: PAGE_EVENTS });
 	const [first] = (await read(inStore("streams", id), { limit: 1 })).events;
-	const { Version, Time, Type, Data } = EVENT_COLUMNS;
+	const [stream] = from ? [] : (await latest({ stream: id })).streams; // older pages begin with their table
 	return [
 		heading(["Stream ", text(id, 1024)], appendButton(id)),
+		stream?.fields.length > 0 && charts(stream, RANGES.has(range) ? range : fittingRange([stream]), signal),
+		card(
+			null,
+			row(h("h2", {}, "History"), link("events", { stream: id }, "Follow live")),
+			history(page.events),
+			page.next !== null && link("stream", { id, from: page.next }, "Older events"),
+			page.begins_at > 0 && hint(`Events before version ${number(page.begins_at)} were removed.`),
+		),
 		cards(
 			card("Aggregate", aggregate(id, first?.version ?? page.version, page.version)),
 			card("Snapshots", snapshots(id)),
 		),
-		card(
-			null,
-			row(h("h2", {}, "History"), link("events", { stream: id }, "Follow live")),
-			table({ Version, Time, Type, Data }, page.events),
-			page.next !== null && link("stream", { id, from: page.next }, "Older events"),
-			page.begins_at > 0 && hint(`Events before version ${number(page.begins_at)} were removed.`),
-		),
+	];
+}
+
+function charts(stream, range, signal) {
+	const all = fieldCharts(stream).map((definition) => new Chart(definition, RANGES.get(range)));
+	keepLive(() => all, signal);
+	const download = csvButton(() => all);
+	return [
+		row(h("h2", {}, "Charts"), rangeLinks("stream", { id: stream.stream_id, range }), download),
+		cards(all.map((chart) => chart.element)),
+	];
+}
+
+/** The values in `data` as pairs of a dotted name and a value. Arrays stay whole. */
+function fieldsOf(data, keys = []) {
+	if (!data || Object.getPrototypeOf(data) !== Object.prototype) return keys.length ? [[keys.join("."), data]] : [];
+	const quoted = (key) => (/^[^."]+$/.test(key) ? key : JSON.stringify(key));
+	return Object.entries(data).flatMap(([key, value]) => fieldsOf(value, [...keys, quoted(key)]));
+}
+
+/** A table with a column for each field. Data without fields, such as a bare number, is shown whole. */
+function history(events) {
+	const values = new Map(events.map((event) => [event, new Map(fieldsOf(event.data))]));
+	const names = [...new Set([...values.values()].flatMap((fields) => [...fields.keys()]))];
+	const { Version, Time, Type, Data } = EVENT_COLUMNS;
+	const columns = { Version, Time, Type };
+	for (const name of names.slice(0, SHOWN_FIELDS)) {
+		// A space keeps a heading apart from an equal one, and keeps an object from sorting it as a number.
+		let label = `${visible(name, 40)} `;
+		while (label in columns) label += " ";
+		columns[label] = (event) => {
+			const value = values.get(event).get(name);
+			return value !== undefined && text(typeof value === "string" ? value : JSON.stringify(value), 40);
+		};
+	}
+	const isBare = (event) => !values.get(event).size;
+	if (events.some(isBare)) columns.Data = (event) => isBare(event) && Data(event);
+	const more = names.length - SHOWN_FIELDS;
+	return [
+		h("div", { class: "fields", tabindex: 0 }, table(columns, events)),
+		more > 0 && hint(`The table leaves out ${count(more, "field")}. Open an event to see all.`),
 	];
 }
 

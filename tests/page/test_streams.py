@@ -1,0 +1,59 @@
+"""The list of streams, and a stream's charts, table and download."""
+
+from __future__ import annotations
+
+import csv
+
+import pytest
+from playwright.sync_api import expect
+
+from shoal import ANY_VERSION, NewEvent
+from tests.support.fixtures.page import check_view, follow, press
+
+
+@pytest.mark.usefixtures("farm")
+def test_a_stream_is_listed_with_its_last_event_and_has_charts_a_table_and_a_download(
+    page, visit, store
+) -> None:
+    store.streams.append("shed", ANY_VERSION, [NewEvent("built", {}, occurred_at="2020-03-01T12:00:00Z")])
+    visit("streams")
+    expect(page.get_by_role("row", name="shed")).to_contain_text("2020-03-01 17:30:00 +05:30")
+    check_view(page, "streams-farm")
+    follow(page, "air-greenhouse")
+    expect(page.locator(".chart h2")).to_have_text(["celsius", "humidity"])
+    expect(page.locator("th")).to_have_text(["Version", "Time", "Type", "celsius", "humidity"])
+    follow(page, "Month")
+    expect(page.locator(".chart").first).to_contain_text("48.5")
+    check_view(page, "stream-farm")
+    with page.expect_download() as download:
+        press(page, "Download CSV")
+    rows = list(csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines()))
+    assert {row["field"] for row in rows} == {"celsius", "humidity"}
+    assert max(float(row["max"]) for row in rows if row["field"] == "celsius") == 48.5
+    page.locator("td[data-label=Type] a").first.click()
+    follow(page, "humidity")
+    expect(page.get_by_role("button", name="Add to dashboard")).to_be_visible()
+
+
+def test_every_field_has_its_own_column_whatever_its_name(page, visit, store) -> None:
+    odd = {
+        "Time": "noon",
+        "7": False,
+        "__proto__": 0,
+        "a": {"b": 1},
+        "a.b": 2,
+        "<b>": [None],
+        "id": 2**62 + 1,
+    }
+    store.streams.append("odd", ANY_VERSION, [NewEvent("bare", 21.5), NewEvent("odd", odd)])
+    store.streams.append(
+        "wide", ANY_VERSION, [NewEvent("wide", {f"text-{n}": "word " * 20 for n in range(23)})]
+    )
+    visit("stream?id=odd")
+    names = ["7", "Time", "__proto__", "a.b", '"a.b"', "<b>", "id", "Data"]
+    expect(page.locator("th")).to_have_text(["Version", "Time", "Type", *names])
+    cells = page.locator("tbody td:nth-child(n+4)")
+    expect(cells).to_have_text(["false", "noon", "0", "1", "2", "[null]", str(2**62 + 1), *[""] * 8, "21.5"])
+    visit("stream?id=wide")
+    expect(page.get_by_text("The table leaves out 3 fields")).to_be_visible()
+    check_view(page, "stream-wide")
