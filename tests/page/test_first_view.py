@@ -11,7 +11,7 @@ from tests.support.farm import DAY, HOSTILE_STATE, HOUR, every_five_minutes, rec
 from tests.support.fixtures.page import card, check_view, fill, follow, press
 from tests.support.processes.emulated_board import until
 
-PAGE = 24
+PAGE = 12
 FARM = ["air-cellar", "air-greenhouse", "door", "pump", "tank", "thermostat"]
 
 

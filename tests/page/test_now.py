@@ -54,7 +54,8 @@ def test_a_month_comes_from_summaries_and_keeps_a_peak(page, visit, store) -> No
     expect(temperature).to_contain_text("Lowest 39 °C, highest 88 °C")
     expect(card(page, "Disk used: /data").locator("strong")).to_have_text("42 %")
     expect(card(page, "Network")).to_contain_text("in 1 kB/s")
-    assert temperature.locator(".line").get_attribute("d").count("M") == 2, "an outage is a gap"
+    starts = re.findall(r"M[^L]*", temperature.locator(".line").get_attribute("d"))
+    assert len(starts) == 2, f"only the outage is a gap: {starts}"
     check_view(page, "now")
 
 

@@ -13,7 +13,7 @@ import { RANGES, rangeLinks } from "../ranges.js";
 import { fieldCharts, fittingRange } from "../sensors.js";
 import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
 
-const PAGE_STREAMS = 24;
+const PAGE_STREAMS = 12;
 const MOST_REQUESTS = 10;
 const CARD_CHARTS = 4;
 
@@ -63,9 +63,10 @@ export async function nowView(parameters, signal) {
 	});
 	// On a busy store, these reads take about a tenth of the time at most.
 	const refresh = coalesced(async () => {
+		await pause(1000);
 		const startedMs = performance.now();
 		await update();
-		await pause(1000 + Math.min(10 * (performance.now() - startedMs), 10_000));
+		await pause(Math.min(10 * (performance.now() - startedMs), 10_000));
 	});
 	onEvents(signal, ({ events, gap }) => (gap || own.waits() || events.some((each) => !isReading(each))) && refresh());
 
@@ -85,7 +86,7 @@ export async function nowView(parameters, signal) {
 async function readSensors({ search, after: next }) {
 	const streams = [];
 	for (let requests = 0; requests < MOST_REQUESTS && streams.length < PAGE_STREAMS; requests++) {
-		const query = { search, after: next, with_values: true, limit: requests ? 100 : PAGE_STREAMS + 1 };
+		const query = { search, after: next, with_values: true, limit: requests ? 100 : PAGE_STREAMS + 4 };
 		const page = await get(inStore("latest"), { ...query, consistency: "local" });
 		streams.push(...page.streams.filter((each) => !isAgents(each)));
 		next = page.next;
