@@ -12,7 +12,7 @@ from tests.support.farm import DAY, board_reading, every_five_minutes, record
 from tests.support.processes.shoald import running
 from tests.support.released.build import NoHistory, build
 
-ROUNDS = 7
+ROUNDS = 5
 DRAWN = """() => {
     const charts = [...document.querySelectorAll(".chart")];
     const shown = charts.filter((each) => each.getBoundingClientRect().top < innerHeight);

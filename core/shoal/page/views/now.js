@@ -30,13 +30,13 @@ function remember(name, value) {
 export async function nowView(parameters, signal) {
 	if (RANGES.has(parameters.range)) remember("range", parameters.range);
 	const chosen = [parameters.range, remembered("range")].find((name) => RANGES.has(name));
-	const [page, board] = await Promise.all([readSensors(parameters), findBoard(parameters.board)]);
-	const range = chosen ?? fittingRange(page.streams.length ? page.streams : board.boards);
+	const page = await readSensors(parameters);
+	const range = chosen ?? fittingRange(page.streams.length ? page.streams : (await findBoard()).boards);
 	const rangeMs = RANGES.get(range);
 	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
 	const shared = dashboard(rangeMs, () => load(), signal);
 	const sensors = sensorCards(rangeMs);
-	const own = boardSection(board, rangeMs, parameters, () => load());
+	const own = boardSection(rangeMs, parameters, () => load());
 	const load = keepLive(() => [...shared.charts, ...sensors.charts(), ...own.charts()], signal);
 	const [ranges, errors, paging] = [row(), stack(), stack()];
 
@@ -77,6 +77,7 @@ export async function nowView(parameters, signal) {
 	}
 
 	show(page);
+	load().then(update); // the board's section is last, so it waits for the sensors' charts
 	const label = "Search streams";
 	const search = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
 	return [heading("Now", h("input", search), ranges), shared.element, errors, sensors.element, paging, own.element];
@@ -141,9 +142,9 @@ function describePage({ streams, next }, parameters) {
 }
 
 /** The board's own charts, in a section that can be closed. It calls `load` when it is opened. */
-function boardSection(board, rangeMs, parameters, load) {
-	const content = stack();
-	let charts = [];
+function boardSection(rangeMs, parameters, load) {
+	const content = stack(hint("Loading…"));
+	let [charts, known] = [[], -1];
 	function ontoggle() {
 		remember("board", element.open ? "open" : "closed");
 		if (element.open) load();
@@ -164,13 +165,12 @@ function boardSection(board, rangeMs, parameters, load) {
 		);
 	}
 	// Two readings are needed to know the interval, and so the rates.
-	const waits = () => board.readings.length < 2;
+	const waits = () => known < 2;
 	async function update() {
 		if (!waits()) return;
 		const found = await findBoard(parameters.board);
-		if (found.readings.length > board.readings.length) content.replaceChildren(build(found));
-		board = found;
+		if (found.readings.length > known) content.replaceChildren(build(found));
+		known = found.readings.length;
 	}
-	content.append(build(board));
 	return { element, waits, update, charts: () => (element.open ? charts : []) };
 }
