@@ -10,7 +10,7 @@ import { signIn } from "./views/sign-in.js";
 import { button, heading, hint, problem, stack } from "./widgets.js";
 
 const RETRY_MS = 2000;
-const PRELOAD_MS = 1500;
+const PRELOAD_MS = 5000;
 
 // A view takes the parameters of the address and a signal that is aborted when it is left, and returns its content.
 // Each section has a module that exports these views, with the suffix `View`.

@@ -25,7 +25,7 @@ class Line {
 	/** `about` describes the field, as in /v1/latest. */
 	constructor(stream, label, points, about) {
 		Object.assign(this, { stream, label, points });
-		const distances = points.slice(1).map((point, index) => point.start - points[index].ms);
+		const distances = points.slice(1).map((point, index) => (point.ms - points[index].ms) / point.count);
 		const usualMs = about?.interval_us / 1000 || distances.sort((a, b) => a - b)[(distances.length - 1) >> 1];
 		/** Whether the sensor reports only changes, so that each value holds until the next. */
 		this.held = about?.regular === false || !usualMs;
