@@ -30,6 +30,9 @@ def test_a_stream_is_listed_with_its_last_event_and_has_charts_a_table_and_a_dow
     rows = list(csv.DictReader(download.value.path().read_text("utf-8-sig").splitlines()))
     assert {row["field"] for row in rows} == {"celsius", "humidity"}
     assert max(float(row["max"]) for row in rows if row["field"] == "celsius") == 48.5
+    follow(page, "celsius")
+    expect(page.locator("h1")).to_have_text("air-greenhouse: celsius")
+    page.go_back()
     page.locator("td[data-label=Type] a").first.click()
     follow(page, "humidity")
     expect(page.get_by_role("button", name="Add to dashboard")).to_be_visible()

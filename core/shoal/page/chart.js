@@ -55,7 +55,7 @@ export class Chart {
 		const plain = lines.length === 1 && !Object.keys(other).length;
 		this.href = address("chart", {
 			...(plain ? query : { lines: JSON.stringify(lines.map(({ about, ...line }) => line)) }),
-			title: small ? null : title,
+			title: about ? null : title, // a field's name does not say which stream it is from
 			unit,
 			range: [...RANGES].find(([, ms]) => ms === range)?.[0],
 		});
