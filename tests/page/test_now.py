@@ -32,7 +32,7 @@ def test_charts_appear_and_move_when_the_real_agent_starts(page, node) -> None:
 
 def test_a_month_comes_from_summaries_and_keeps_a_peak(page, visit, store) -> None:
     now_us = time.time_ns() // 1000
-    for_minute = {now_us - ago * 2_000_000: round(45 + 4 * math.sin(ago / 3), 1) for ago in range(29, -1, -1)}
+    for_minute = {now_us - ago * 4_000_000: round(45 + 4 * math.sin(ago / 3), 1) for ago in range(29, -1, -1)}
     store.streams.append(
         "board-barn",
         ANY_VERSION,
@@ -47,13 +47,13 @@ def test_a_month_comes_from_summaries_and_keeps_a_peak(page, visit, store) -> No
     visit("now?range=10 min")
     temperature = card(page, "Temperature of cpu")
     expect(temperature).to_contain_text("Lowest 41 °C, highest 49 °C")
-    expect(card(page, "Network")).to_contain_text("in 1 kB/s")
+    expect(card(page, "Network")).to_contain_text("in 500 B/s")
     temperature.locator("[role=img]").press("ArrowLeft")
     expect(temperature).to_contain_text("+05:30: 46.3 °C")
     follow(page, "Month")
     expect(temperature).to_contain_text("Lowest 39 °C, highest 88 °C")
     expect(card(page, "Disk used: /data").locator("strong")).to_have_text("42 %")
-    expect(card(page, "Network")).to_contain_text("in 1 kB/s")
+    expect(card(page, "Network")).to_contain_text("in 500 B/s")
     starts = re.findall(r"M[^L]*", temperature.locator(".line").get_attribute("d"))
     assert len(starts) == 2, f"only the outage is a gap: {starts}"
     check_view(page, "now")
