@@ -39,7 +39,7 @@ export function eventsView(parameters, signal) {
 	);
 	const olderLink = (position) => link("events", { ...parameters, after: position }, "Older events");
 	return [
-		heading("Events", (readings || hidesReadings) && toggle, appendButton()),
+		heading("Events", appendButton(), (readings || hidesReadings) && toggle),
 		searchForm(fields, (values) => location.assign(address("events", { ...values, readings }))),
 		eventList(
 			{ path: inStore("events"), query: { ...query, board_readings: !hidesReadings }, olderLink, empty },
