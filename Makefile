@@ -73,8 +73,12 @@ bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and o
 ##@ Check
 
 .PHONY: test
-test: $(DEV) native  ## Every test but the long sets of `make soak`. ARGS goes to pytest.
-	$(BIN)/pytest $(PARALLEL) -m 'not soak' $(ARGS)
+test: $(DEV) native  ## Every test but those of `make slow-test` and `make soak`. ARGS goes to pytest.
+	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' $(ARGS)
+
+.PHONY: slow-test
+slow-test: $(DEV) native  ## The tests that mostly wait for processes and timers.
+	$(BIN)/pytest $(PARALLEL) -m 'slow and not soak' $(ARGS)
 
 .PHONY: page-test
 page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium and npm. Screenshots go to build/screenshots.

@@ -13,6 +13,8 @@ from tests.support.processes.shoald import running
 from tests.support.servers.influxdb import shared_influxdb
 from tests.support.servers.postgresql import shared_postgresql
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 90
 
 

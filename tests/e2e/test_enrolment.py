@@ -14,6 +14,8 @@ import pytest
 from shoal.security.identity import load_identity
 from tests.support.processes.shoald import clean_environ
 
+pytestmark = pytest.mark.slow
+
 PATIENCE_S = 60
 SHOAL = Path(sys.executable).with_name("shoal")
 SHOALD = Path(sys.executable).with_name("shoald")

@@ -13,6 +13,8 @@ from tests.support.processes.shoald import running
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.simulation.seeds import FIRST_SEED
 
+pytestmark = pytest.mark.slow
+
 PER_ROUND = 600
 
 

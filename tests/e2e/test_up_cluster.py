@@ -27,6 +27,8 @@ from tests.support.processes.shoald import PATIENCE_S, clean_environ, family, go
 from tests.support.servers.nats import require_nats
 from tests.support.simulation.seeds import quick_first
 
+pytestmark = pytest.mark.slow
+
 MAX_OUTAGE_S = 2.0
 
 

@@ -13,6 +13,8 @@ from shoal_mp import ota, slots
 from tests.support.fixtures.micropython import call, needs_micropython
 from tests.support.on_micropython.updates import FakeDevice, content
 
+pytestmark = pytest.mark.slow
+
 KEY, OTHER_KEY = (Ed25519PrivateKey.from_private_bytes(bytes([n]) * 32) for n in (1, 2))
 PUBLIC = KEY.public_key().public_bytes_raw().hex()
 FILES = {"app.py": b"new" * 400, "empty.txt": b"", "driver.py": b"pass"}

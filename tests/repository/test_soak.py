@@ -8,6 +8,8 @@ import pytest
 
 from tools.soak import SEEDS_A_ROUND, SETS, LongSet, run_round, summary, take_turns
 
+pytestmark = pytest.mark.slow
+
 LARGE = LongSet("large", 3, "many", ())
 SMALL = LongSet("small", 1, "few", ())
 

@@ -17,6 +17,8 @@ from shoal.discovery.discovery import Discovery
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.cli import run
 
+pytestmark = pytest.mark.slow
+
 SECRET = "correct horse battery"
 ADDRESS = "239.255.77.3"
 

@@ -14,6 +14,8 @@ from shoal.peers.wrong_port import http_port_advice
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fixtures.cluster import PATIENCE_S, InProcessCluster, in_process_cluster, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:

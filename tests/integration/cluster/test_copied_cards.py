@@ -15,6 +15,8 @@ from shoal.security.authority import create_authority, load_authority
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:

@@ -14,6 +14,8 @@ from shoal.cluster.member_starts import MEMBER_STARTS_FILE
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:

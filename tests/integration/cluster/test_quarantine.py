@@ -12,6 +12,8 @@ from shoal.storage.recovery import mark_damaged
 from shoal.store.pipeline import proposal
 from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
 
+pytestmark = pytest.mark.slow
+
 LOCAL = "/v1/streams/s?consistency=local"
 
 

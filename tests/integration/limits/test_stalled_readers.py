@@ -22,7 +22,7 @@ from shoal.http.protocol.connections import Connection
 from tests.support.fixtures.cluster import in_process_cluster, until
 from tests.support.fixtures.http_node import HttpNode, running_node
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
 SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}
 STREAM, ALL, PUSH = "/v1/streams/s", "/v1/events", "/v1/subscriptions/jobs/events"
 

@@ -19,6 +19,8 @@ import pytest
 
 from tests.support.processes.shoald import Shoald, clean_environ, free_port
 
+pytestmark = pytest.mark.slow
+
 SOON_S = 20.0
 CODE = "import sys; from shoal.__main__ import main; sys.exit(main())"
 

@@ -22,6 +22,8 @@ from shoal_host.bench.harness.processes import JobFailed
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, at_least, at_most, percentile
 from shoal_host.bench.scenarios import wear
 
+pytestmark = pytest.mark.slow
+
 MACHINE = {
     "cpu": "a cpu",
     "cores": 2,

@@ -12,6 +12,8 @@ import pytest
 
 from tests.support.fixtures.cli import run
 
+pytestmark = pytest.mark.slow
+
 BASH = """
 eval "$(shoal completion bash)"
 COMP_WORDS=("$@") COMP_CWORD=$(($# - 1))

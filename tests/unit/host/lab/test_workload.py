@@ -19,6 +19,8 @@ from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.lab import CountingRecorder, LyingStore, StubNode
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 60
 
 
