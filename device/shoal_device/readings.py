@@ -11,7 +11,8 @@ import asyncio
 import os
 import platform
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -146,7 +147,7 @@ class PsutilBoard:
             disk_written_bytes=disk.write_bytes if disk else 0,
             network_received_bytes=network.bytes_recv if network else 0,
             network_sent_bytes=network.bytes_sent if network else 0,
-            temperatures_celsius=self._temperatures(),
+            temperatures_celsius=read_temperatures(Path("/sys/class")),
             processes=len(psutil.pids()),
         )
 
@@ -182,8 +183,24 @@ class PsutilBoard:
                 by_device.setdefault(partition.device, partition.mountpoint)
         return list(by_device.values())
 
-    def _temperatures(self) -> dict[str, float]:
-        """Map each sensor chip to its highest temperature. A machine without sensors gives an empty dict."""
-        sensors = getattr(self._psutil, "sensors_temperatures", None)
-        chips = sensors() if sensors is not None else {}
-        return {chip: max(entry.current for entry in entries) for chip, entries in chips.items() if entries}
+
+def read_temperatures(classes: Path) -> dict[str, float]:
+    """Map each sensor chip below `classes` (/sys/class) to its highest temperature. The result may be empty.
+
+    psutil would also read 1-Wire thermometers. Each of them takes 750 ms, and does not measure the board.
+    """
+    chips = [*classes.glob("hwmon/hwmon*"), *classes.glob("hwmon/hwmon*/device")]
+    return _highest(chips, "name", "temp*_input") or _highest(
+        classes.glob("thermal/thermal_zone*"), "type", "temp"
+    )
+
+
+def _highest(chips: Iterable[Path], name_file: str, value_files: str) -> dict[str, float]:
+    highest: dict[str, float] = {}
+    for file in sorted(file for chip in chips for file in chip.glob(value_files)):
+        with suppress(OSError, ValueError):  # a sensor that is switched off cannot be read
+            name = file.with_name(name_file).read_text().strip()
+            if name != "w1_slave_temp":
+                celsius = int(file.read_text()) / 1000
+                highest[name] = max(celsius, highest.get(name, celsius))
+    return highest
