@@ -48,6 +48,7 @@ COMMANDS: Final = {
     "restore": "data.restore:restore",
     "retention": "events.retention:retention",
     "scavenge": "events.scavenge:scavenge",
+    "service": "cluster.service:service",
     "snapshot": "events.snapshot:snapshot",
     "streams": "events.streams:streams",
     "subscribe": "subscriptions.subscribe:subscribe",
@@ -92,6 +93,7 @@ SECTIONS: Final = {
     },
     "Boards": {
         "up": "Start a node, or a cluster, on this machine.",
+        "service": "Run a node on this machine as a systemd service.",
         "discover": "Find boards in the network.",
         "doctor": "Find out why a node or a cluster does not work.",
         "alarm": "Be notified when something is wrong.",

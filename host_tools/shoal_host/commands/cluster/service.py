@@ -1,0 +1,104 @@
+"""`shoal service`: runs a node and the board agent on this machine as systemd services."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+
+from shoal_host.local.service import (
+    DATA_DIR,
+    DEFAULT_LISTEN,
+    SETTINGS,
+    Plan,
+    System,
+    plan_install,
+    plan_uninstall,
+)
+from shoal_host.local.service_python import require_usable, this_installation
+from shoal_host.terminal.exits import USAGE, Failure
+from shoal_host.terminal.output import print_status
+
+_dry_run_option = click.option("--dry-run", is_flag=True, help="Show the steps, and change nothing.")
+_root_option = click.option(
+    "--root",
+    type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
+    default="/",
+    metavar="DIR",
+    help="Change the system below this directory instead, and start or stop nothing.",
+)
+
+
+@click.group()
+def service() -> None:
+    """Run a node on this machine as a systemd service.
+
+    Use this on a system that you already have, such as Raspberry Pi OS. The commands need sudo.
+    """
+
+
+@service.command(
+    epilog="""\b
+Examples:
+  shoal service install --dry-run
+  sudo shoal service install
+  sudo shoal service install --listen 127.0.0.1:4589
+"""
+)
+@click.option(
+    "--listen",
+    metavar="HOST:PORT",
+    help=f"Address of the node. The first installation uses {DEFAULT_LISTEN}, and later ones keep the address.",
+)
+@_dry_run_option
+@_root_option
+def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
+    """Install and start the node and the board agent.
+
+    This creates the user shoal, the data directory /var/lib/shoal and an admin token, which is shown only once.
+    Run it again after an upgrade: it keeps the data, the settings and the tokens, and restarts both services.
+    """
+    installation = this_installation()
+    require_usable(installation)
+    _carry_out(plan_install(_system(root, dry_run=dry_run), installation, listen), dry_run=dry_run)
+
+
+@service.command(
+    epilog="""\b
+Examples:
+  shoal service uninstall --dry-run
+  sudo shoal service uninstall
+"""
+)
+@_dry_run_option
+@_root_option
+def uninstall(*, dry_run: bool, root: Path) -> None:
+    """Stop and remove the services, and keep the data.
+
+    The events, the tokens, the settings and the user stay, so a later installation continues with them.
+    """
+    _carry_out(plan_uninstall(_system(root, dry_run=dry_run)), dry_run=dry_run)
+
+
+def _system(root: Path, *, dry_run: bool) -> System:
+    if root != Path("/"):
+        return System(root, running=False)
+    if not Path("/run/systemd/system").is_dir():  # the test of sd_booted(3)
+        raise Failure("systemd is not running on this machine: start a node with `shoal up` instead", USAGE)
+    # Only root can read the tokens and settings of an earlier installation.
+    if os.geteuid() != 0 and (not dry_run or DATA_DIR.exists() or SETTINGS.parent.exists()):
+        raise Failure("this command needs root: run it again with sudo", USAGE)
+    return System(root, running=True)
+
+
+def _carry_out(plan: Plan, *, dry_run: bool) -> None:
+    umask = os.umask(0o022)  # sudo passes on the user's umask, which may hide /etc/shoal from the service
+    try:
+        for step in plan.steps:
+            print_status(f"would {step.description}" if dry_run else step.description)
+            if not dry_run:
+                step.apply()
+    finally:
+        os.umask(umask)
+    print_status("This was a dry run: nothing was changed." if dry_run else "\n".join(plan.summary))

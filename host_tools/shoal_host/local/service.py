@@ -1,0 +1,294 @@
+"""Plans the installation and the removal of the systemd services of the node and the board agent.
+
+Planning only reads and checks. So a refusal changes nothing, and a dry run shows the steps of a real run.
+Every step can be repeated, so an interrupted installation is completed by running it again.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from shoal.__main__ import read_config
+from shoal.base.address import is_loopback, join_address, split_address
+from shoal.config import Config
+from shoal.errors import ConfigError
+from shoal.peers.addresses import reachable_urls
+from shoal.security.tokens import TokenFile, find, make_token
+from shoal.system.durable import write_durably
+from shoal_host.local.data_dir import in_use
+from shoal_host.local.node import require_free
+from shoal_host.local.service_python import Installation
+from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, USAGE, Failure
+from shoal_host.terminal.output import print_status
+
+NODE: Final = "shoald.service"
+AGENT: Final = "shoal-agent.service"
+DATA_DIR: Final = Path("/var/lib/shoal")
+SETTINGS: Final = Path("/etc/shoal/shoald.env")
+DEFAULT_LISTEN: Final = "0.0.0.0:4589"
+
+_AGENT_SETTINGS: Final = Path("/etc/shoal/agent.env")
+_AGENT_LABEL: Final = "board agent"
+_UNIT_DIR: Final = Path("/etc/systemd/system")
+_SHIPPED_UNITS: Final = Path(__file__).with_name("units")
+_HEADER: Final = "# `shoal service install` replaces this file. Make your changes with `systemctl edit`.\n"
+_ACCOUNT: Final = f'u shoal - "shoal event store" {DATA_DIR}'
+_ANY_TO_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - only compared
+_COMMAND_TIMEOUT_S: Final = 120
+
+
+class Step(NamedTuple):
+    """One change to the system."""
+
+    description: str
+    apply: Callable[[], object]
+
+
+class Plan(NamedTuple):
+    """The steps of an installation, and the lines to print after them."""
+
+    steps: list[Step]
+    summary: list[str]
+
+
+class System(NamedTuple):
+    """The system below `root`. Services are started and stopped only if it is `running`."""
+
+    root: Path
+    running: bool
+
+    def path(self, path: Path) -> Path:
+        """Return where the system's absolute `path` is on this machine."""
+        return self.root / path.relative_to("/")
+
+    def command(self, program: str, *arguments: str) -> Step:
+        """Return a step that runs one of systemd's programs on this system."""
+        if shutil.which(program) is None:
+            raise Failure(f"{program} is missing: install systemd", USAGE)
+        command = [program, *([] if self.running else [f"--root={self.root}"]), *arguments]
+        return Step(f"run {shlex.join(command)}", partial(_run, command))
+
+
+def plan_install(system: System, installation: Installation, listen: str | None) -> Plan:
+    """Plan an installation. Existing settings are kept, unless `listen` is given. Raises Failure, ConfigError."""
+    _refuse_foreign_units(system)
+    file = system.path(SETTINGS)
+    settings = before = _read(file)
+    if listen is None and not file.exists():
+        listen = DEFAULT_LISTEN
+    if listen is not None:
+        settings = _with_variable(settings, "SHOAL_LISTEN", listen)
+    config = _config(settings)
+    data_dir = system.path(DATA_DIR / config.data_dir)
+    port = split_address(config.listen)[1]
+    if port == 0 or listen not in {None, config.listen}:
+        raise ConfigError("--listen", "write HOST:PORT, with a port from 1 to 65535")
+    same_port = listen is None or _variables(before).get("SHOAL_LISTEN", DEFAULT_LISTEN).endswith(f":{port}")
+    if system.running and not (same_port and in_use(data_dir)):  # the restart frees the node's own port
+        require_free(config.listen)
+
+    steps = []
+    if not file.parent.is_dir():  # first, because systemd-sysusers needs /etc below an empty root
+        steps.append(Step(f"create {file.parent}", partial(file.parent.mkdir, parents=True)))
+    steps.append(system.command("systemd-sysusers", "--inline", _ACCOUNT))
+    if not data_dir.is_dir():
+        if config.data_dir != DATA_DIR:  # perhaps a disk that is not mounted
+            raise Failure(
+                f"the data directory {data_dir} is missing: mount or create it, or correct {file}", USAGE
+            )
+        steps.append(Step(f"create {data_dir}", partial(_make_data_dir, system, data_dir)))
+    # The tokens come before the settings, so that the node is never told to listen on the LAN without a token.
+    token_steps, summary = _plan_tokens(system, data_dir)
+    steps += token_steps
+    steps += _writing(file, settings, 0o600)
+    for name in (NODE, AGENT):
+        steps += _writing(system.path(_UNIT_DIR / name), _unit(name, installation, config), 0o644)
+    steps.append(system.command("systemctl", "enable", NODE, AGENT))
+    if system.running:
+        steps.append(system.command("systemctl", "daemon-reload"))
+        steps.append(system.command("systemctl", "restart", NODE, AGENT))
+    return Plan(steps, [*summary, *_addresses(system, config)])
+
+
+def plan_uninstall(system: System) -> Plan:
+    """Plan the removal of the units. The data, the settings and the user stay. Raises Failure."""
+    files = [system.path(_UNIT_DIR / name) for name in (AGENT, NODE)]
+    files = [file for file in files if file.is_file()]
+    if not files:
+        return Plan([], ["The services are not installed."])
+    for file in files:
+        _refuse_foreign_unit(file)
+    names = [file.name for file in files]
+    steps = [system.command("systemctl", "stop", *names)] if system.running else []
+    steps.append(system.command("systemctl", "disable", *names))
+    steps += [Step(f"remove {file}", file.unlink) for file in files]
+    if system.running:
+        steps.append(system.command("systemctl", "daemon-reload"))
+    kept = f"The data directory, the settings in {system.path(SETTINGS.parent)} and the user shoal were kept."
+    return Plan(steps, [kept])
+
+
+def _refuse_foreign_units(system: System) -> None:
+    """Raise Failure if the administrator has masked or replaced a unit, or moved the node with a drop-in."""
+    for file in (system.path(_UNIT_DIR / name) for name in (NODE, AGENT)):
+        if file.resolve() == Path(os.devnull):
+            raise Failure(f"{file.name} is masked: run `sudo systemctl unmask {file.name}` first", CONFLICT)
+        if file.exists():
+            _refuse_foreign_unit(file)
+    for drop_in in system.path(_UNIT_DIR / f"{NODE}.d").glob("*.conf"):
+        if re.search(r"(?m)^\s*(ExecStart\s*=|Environment.*SHOAL_(DATA_DIR|LISTEN|CONFIG)=)", _read(drop_in)):
+            raise Failure(
+                f"{drop_in} overrides the node's command, data or address: move these settings to {SETTINGS}",
+                CONFLICT,
+            )
+
+
+def _refuse_foreign_unit(file: Path) -> None:
+    """Raise Failure unless the unit was written by this module, or is a copy of the shipped unit."""
+    found, shipped = _read(file), _read(_SHIPPED_UNITS / file.name)
+    directives = re.compile(r"(?m)^\s*([^#;\s].*)")
+    if not found.startswith(_HEADER) and directives.findall(found) != directives.findall(shipped):
+        raise Failure(
+            f"{file} was written or changed by hand: move your settings to {SETTINGS} or to "
+            f"`sudo systemctl edit {file.name}`, and remove the file",
+            CONFLICT,
+        )
+
+
+def _config(settings: str) -> Config:
+    try:
+        return read_config({}, {"SHOAL_DATA_DIR": str(DATA_DIR)} | _variables(settings))
+    except ConfigError as error:
+        error.add_note(f"correct --listen or {SETTINGS}")
+        raise
+
+
+def _make_data_dir(system: System, data_dir: Path) -> None:
+    data_dir.parent.mkdir(parents=True, exist_ok=True)
+    data_dir.mkdir(mode=0o700)
+    # If the directory keeps another owner, systemd corrects that when it starts the node (StateDirectory=).
+    account = re.search(r"(?m)^shoal:[^:]*:(\d+):(\d+):", _read(system.path(Path("/etc/passwd"))))
+    if account and os.geteuid() == 0:
+        os.chown(data_dir, int(account[1]), int(account[2]))
+
+
+def _plan_tokens(system: System, data_dir: Path) -> Plan:
+    tokens, agent_file = TokenFile(data_dir), system.path(_AGENT_SETTINGS)
+    plan = Plan([], [])
+    of_users = [token for token in tokens.tokens() if token.name != _AGENT_LABEL]
+    if any(token.role == "admin" and not token.streams for token in of_users):
+        plan.summary.append(
+            "An admin token exists already. If you have lost it, create another: "
+            f"sudo shoal tokens create --role admin --data-dir {data_dir}"
+        )
+    else:
+        description = "create an admin token; from then on, requests without a token are refused"
+        plan.steps.append(Step(description, partial(_make_admin_token, tokens)))
+    if find(tokens.tokens(), _variables(_read(agent_file)).get("SHOAL_TOKEN", "")) is None:
+        description = f"create a token for the agent, in {agent_file}"
+        plan.steps.append(Step(description, partial(_make_agent_token, tokens, agent_file)))
+    return plan
+
+
+def _make_admin_token(tokens: TokenFile) -> None:
+    text = tokens.add("admin", name="admin", created_us=time.time_ns() // 1000)
+    # A later step may fail, and a second run makes no new token. So the token is printed at once.
+    print_status(f"\nYour admin token is shown only this once. Keep it in a safe place:\n\n  {text}\n")
+
+
+def _make_agent_token(tokens: TokenFile, file: Path) -> None:
+    # Only an admin may set the retention policy that keeps the agent's readings from filling the card.
+    text, token = make_token("admin", name=_AGENT_LABEL, created_us=time.time_ns() // 1000)
+    # The text is written first, so that an interruption leaves no valid token that nobody has.
+    _write(file, _with_variable(_read(file), "SHOAL_TOKEN", text), 0o600)
+    tokens.keep(token)
+
+
+def _unit(name: str, installation: Installation, config: Config) -> str:
+    """Return a shipped unit, with this installation's programs and this node's address."""
+    host, port = split_address(config.listen)
+    host = _ANY_TO_LOOPBACK.get(host, host)
+    if config.http.tls_cert and host in _ANY_TO_LOOPBACK.values():
+        host = "localhost"  # every certificate from `shoal ca` has this name
+    client = [f"SHOAL_URL={_scheme(config)}://{join_address(host, port)}"]
+    client += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
+    if config.tls_dir:
+        client.append(f"SHOAL_CA_FILE={DATA_DIR / config.tls_dir / 'ca.pem'}")
+    return _HEADER + (
+        _read(_SHIPPED_UNITS / name)
+        .replace("=/opt/shoal/bin/shoald", f"={installation.shoald}")
+        .replace("=/opt/shoal/bin/python", f"={installation.python}")
+        .replace("SHOAL_URL=http://127.0.0.1:4589", shlex.join(client).replace("%", "%%"))
+    )
+
+
+def _scheme(config: Config) -> str:
+    return "https" if config.http.tls_cert else "http"
+
+
+def _addresses(system: System, config: Config) -> Iterator[str]:
+    host, port = split_address(config.listen)
+    urls = [f"{_scheme(config)}://{config.listen}"]
+    if not system.running:
+        yield f"Nothing was started. When {system.root} boots, the node listens at {urls[0]}"
+        return
+    if host in _ANY_TO_LOOPBACK:
+        name = socket.gethostname().partition(".")[0]
+        urls = [*reachable_urls(urls[0])[:1], f"{_scheme(config)}://{name}.local:{port}"]
+    yield f"The node is running. Open its page, and sign in with the admin token: {' or '.join(urls)}"
+    if is_loopback(host):
+        yield f"Only this machine can connect. To admit others, repeat with --listen {DEFAULT_LISTEN}"
+
+
+def _variables(text: str) -> dict[str, str]:
+    """Return the assignments of an EnvironmentFile= that take one line each."""
+    found = re.findall(r"""(?m)^[ \t]*(\w+)[ \t]*=[ \t]*(["']?)(.*?)\2[ \t]*$""", text)
+    return {name: value for name, _, value in found}
+
+
+def _with_variable(text: str, name: str, value: str) -> str:
+    """Return the text of an EnvironmentFile= in which `name` has `value`. All other lines are kept."""
+    others = [line for line in text.splitlines() if name not in _variables(line)]
+    return "\n".join([*others, f"{name}={value}", ""])
+
+
+def _read(file: Path) -> str:
+    return file.read_text("utf-8", "surrogateescape") if file.exists() else ""
+
+
+def _writing(file: Path, text: str, mode: int) -> list[Step]:
+    return [] if _read(file) == text else [Step(f"write {file}", partial(_write, file, text, mode))]
+
+
+def _write(file: Path, text: str, mode: int) -> None:
+    file.parent.mkdir(parents=True, exist_ok=True)
+    write_durably(file, text.encode("utf-8", "surrogateescape"), mode=mode)
+
+
+def _run(command: list[str]) -> None:
+    try:
+        done = subprocess.run(
+            command, capture_output=True, text=True, errors="replace", timeout=_COMMAND_TIMEOUT_S, check=False
+        )
+    except subprocess.TimeoutExpired as error:
+        raise Failure(
+            f"`{shlex.join(command)}` has not finished after {_COMMAND_TIMEOUT_S} s, and systemd keeps trying. "
+            "The node may be reading a large journal, or waiting for its cluster: see `systemctl status shoald`",
+            UNAVAILABLE,
+        ) from error
+    if done.returncode:
+        log = " (see `sudo journalctl -e -u shoald -u shoal-agent`)" if "restart" in command else ""
+        raise Failure(
+            f"`{shlex.join(command)}` failed: {done.stderr.strip().rstrip('.')}. "
+            f"Correct the cause{log}, and run this command again"
+        )
