@@ -1,4 +1,8 @@
-"""Counts the pulses of a meter whose contact connects GPIO 4 to ground for at least 30 ms."""
+"""Counts the pulses of a meter whose contact connects GPIO 4 to ground for at least 30 ms.
+
+A write to flash holds back interrupts for about 80 ms, so the contact must stay open for 150 ms between pulses.
+A spike on the wire also counts as a pulse. For a long cable, connect 100 nF between the pin and ground.
+"""
 
 import asyncio
 import sys
@@ -9,21 +13,26 @@ from shoal_mp.device import Device
 SIMULATED = sys.platform not in ("esp32", "rp2")
 pulses = 0
 last_edge_ms = 0
+was_open = True
 
 
 def on_edge(pin: "Pin") -> None:
     """Count one pulse when the contact closes, ignoring bounces. Interrupt handlers must not call `emit`."""
-    global pulses, last_edge_ms  # noqa: PLW0603 - shared with the interrupt handler
+    global pulses, last_edge_ms, was_open  # noqa: PLW0603 - shared with the interrupt handler
     now_ms = time.ticks_ms()  # type: ignore[attr-defined]  # only in MicroPython
-    if abs(now_ms - last_edge_ms) > 20 and not pin.value():
+    # The first edge of an open contact is a pulse, even if this handler runs so late that the contact is open again.
+    if was_open and abs(now_ms - last_edge_ms) > 20:
         pulses += 1
-    last_edge_ms = now_ms
+    last_edge_ms, was_open = now_ms, pin.value()
 
 
 if not SIMULATED:
     from machine import Pin
 
-    Pin(4, Pin.IN, Pin.PULL_UP).irq(on_edge)
+    contact = Pin(4, Pin.IN, Pin.PULL_UP)
+    time.sleep(0.02)  # the pull-up has to charge the cable and the capacitor first
+    was_open = contact.value()
+    contact.irq(on_edge, Pin.IRQ_FALLING | Pin.IRQ_RISING)
 
 
 async def main(device: Device) -> None:
