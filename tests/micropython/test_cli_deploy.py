@@ -74,6 +74,13 @@ def test_a_device_that_loads_no_bytecode_gets_sources(flash):
 
 
 @needs_micropython
+def test_a_micropython_that_is_too_old_is_refused_before_anything_is_written(flash):
+    with serial_port(flash, damaging(b"version[:3]", b"x if 0 else(1,21,0)", times=99)) as port:
+        assert "has MicroPython 1.21.0, but the client needs 1.22" in mp(*DEPLOY, "--port", port, code=2)
+    assert not contents(flash)
+
+
+@needs_micropython
 @pytest.mark.parametrize(
     ("direction", "text", "damaged"),
     [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -12,8 +13,11 @@ import shoal_mp
 from shoal_host.mp.device_files import DeviceFiles
 from shoal_host.mp.releases import application_files, compile_module
 from shoal_host.mp.settings import SETTINGS_FILE, Identity, Settings
-from shoal_host.terminal.exits import CONFLICT, Failure
+from shoal_host.terminal.exits import CONFLICT, USAGE, Failure
 from shoal_mp import slots
+
+OLDEST_MICROPYTHON: Final = (1, 22)
+"""The first version whose `asyncio.open_connection` has the argument `ssl`, which the client always passes."""
 
 _PACKAGE: Final = Path(shoal_mp.__file__).parent
 _LIBRARY: Final = "lib/shoal_mp"
@@ -42,6 +46,17 @@ class Program(NamedTuple):
 
     library: dict[str, bytes]
     application: dict[str, bytes]
+
+
+def check_micropython(version: tuple[int, ...]) -> None:
+    """Raise Failure if the client cannot run on this version of MicroPython."""
+    if version < OLDEST_MICROPYTHON:
+        found, oldest = (".".join(map(str, each)) for each in (version, OLDEST_MICROPYTHON))
+        raise Failure(
+            f"the device has MicroPython {found}, but the client needs {oldest} or later: "
+            "install a newer one with `shoal mp flash`",
+            USAGE,
+        )
 
 
 def compiler_bytecode_version() -> int:
@@ -85,12 +100,17 @@ def deploy_to(
     _activate(files, active, version)  # cancel any unconfirmed update: its slot is overwritten next
     _fill(files, idle, program.application, step)
     _fill(files, _LIBRARY, program.library, step)
-    if (main := files.read("main.py")) and main != MAIN:
+    if (main := files.read("main.py")) and _without_comments(main) != _without_comments(MAIN):
         step("keeping the previous main.py as main.old")
         files.write("main.old", main)
     files.write("main.py", MAIN)
     _activate(files, idle, version)
     return idle
+
+
+def _without_comments(source: bytes) -> bytes:
+    """Remove trailing comments, which are all that differs in the main.py of earlier releases."""
+    return re.sub(rb"  # .*", b"", source)
 
 
 def _activate(files: DeviceFiles, slot: str, version: int) -> None:

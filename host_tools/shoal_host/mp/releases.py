@@ -21,6 +21,8 @@ from shoal_mp import ota
 
 KEY_FILE: Final = "release.key"
 _MAX_FILES_BYTES: Final = 256 * 1024
+_ASSEMBLERS: Final = {b"@micropython.asm_xtensa": "xtensawin", b"@micropython.asm_rv32": "rv32imc"}
+_NEEDS_ARCHITECTURE: Final = ("invalid arch", "invalid micropython decorator")
 
 
 def release_key(directory: Path) -> Ed25519PrivateKey:
@@ -45,7 +47,8 @@ def release_key(directory: Path) -> Ed25519PrivateKey:
 def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
     """Map the on-device name of each application file to its contents, skipping hidden files.
 
-    The syntax of Python files is checked even if `compiled` is false. Raises Failure.
+    The syntax of Python files is checked even if `compiled` is false. A file with native, viper or assembler code
+    always stays source, so that each chip compiles it for its own processor. Raises Failure.
     """
     if not (directory / "app.py").is_file():
         raise Failure(f"{directory} needs a file app.py with `async def main(device)`", USAGE)
@@ -57,9 +60,22 @@ def application_files(directory: Path, *, compiled: bool) -> dict[str, bytes]:
         if path.suffix != ".py":
             files[path.name] = path.read_bytes()
             continue
-        bytecode = compile_module(path)
-        files |= {f"{path.stem}.mpy": bytecode} if compiled else {path.name: _source(path)}
+        bytecode = _portable_bytecode(path)
+        files |= {f"{path.stem}.mpy": bytecode} if compiled and bytecode else {path.name: _source(path)}
     return files
+
+
+def _portable_bytecode(path: Path) -> bytes | None:
+    """Compile a Python file. Returns None if it is valid, but needs machine code. Raises Failure."""
+    try:
+        return compile_module(path)
+    except Failure as failure:
+        if not str(failure).endswith(_NEEDS_ARCHITECTURE):
+            raise
+    source = _source(path)
+    found = (name for decorator, name in _ASSEMBLERS.items() if decorator in source)
+    compile_module(path, f"-march={next(found, 'armv7emsp')}")  # only to check the syntax
+    return None
 
 
 def _require_portable(path: Path) -> None:

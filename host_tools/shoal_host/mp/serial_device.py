@@ -76,6 +76,13 @@ class SerialDevice:
         expression = "getattr(__import__('sys').implementation, '_mpy', 0) & 255"
         return self._retrying("ask for the version", lambda: int(self._transport.eval(expression)))
 
+    def micropython_version(self) -> tuple[int, ...]:
+        """Return the major, minor and patch number of the device's MicroPython."""
+        expression = "__import__('sys').implementation.version[:3]"
+        return self._retrying(
+            "ask for the version", lambda: _twice(lambda: tuple(self._transport.eval(expression)))
+        )
+
     def names(self, directory: str) -> list[str]:
         def attempt() -> list[str]:
             entries = self._transport.fs_listdir(directory) if self._transport.fs_isdir(directory) else []

@@ -11,7 +11,13 @@ import click
 from shoal_host.arguments.options import json_option
 from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option, port_option
 from shoal_host.mp.addresses import LOOPBACK_ADVICE, has_loopback
-from shoal_host.mp.deployment import compiler_bytecode_version, deploy_to, initial_files, read_program
+from shoal_host.mp.deployment import (
+    check_micropython,
+    compiler_bytecode_version,
+    deploy_to,
+    initial_files,
+    read_program,
+)
 from shoal_host.mp.device_files import Folder
 from shoal_host.mp.images import BOARDS, as_uf2, build_image
 from shoal_host.mp.serial_device import serial_device
@@ -60,7 +66,7 @@ def deploy(
 
     A device has two slots for applications. APP_DIR is copied to the idle slot, which becomes active once every file
     is verified. The device keeps its event log, and its key if the key was rotated. Files are compiled if the
-    MicroPython on --port can load them.
+    MicroPython on --port can load them. The device needs MicroPython 1.22 or later.
     """
     settings = load_settings(mp_dir, name)
     program = read_program(app_dir, compiled=False)  # validate before interrupting the device
@@ -69,6 +75,7 @@ def deploy(
         if port and not folder:
             step("connecting")
             with serial_device(port) as device:
+                check_micropython(device.micropython_version())
                 if compiled := device.bytecode_version() == compiler_bytecode_version():
                     program = read_program(app_dir, compiled=True)
                 slot = deploy_to(device, settings, program, step, rename=rename)
