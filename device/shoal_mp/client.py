@@ -25,11 +25,13 @@ class Client:
         self.path = path
         self.config = config = json.loads(files.read(path))
         self.log = Log(path[: path.rfind("/") + 1] + "log", **config.get("log", {}))
-        self.clock = Clock()
+        self.clock = Clock(self.log.path + "/clock")
         self.version = version
         self.offer = 0  # the version of a newer release that a node offers, or 0
         self.retry_s = 0  # the longest Retry-After received during the last attempt
         self.error: str | None = None
+        self._printed: dict[str, object] = {}
+        self._reported: object = None  # the flash's state in the last `hello`
         self.connection = Connection(config.get("ca"))
         self.lock = asyncio.Lock()
 
@@ -61,7 +63,8 @@ class Client:
                     result = await work(*arguments)
                 except (OSError, ValueError, MemoryError, asyncio.TimeoutError) as error:
                     connection.close()
-                    if not self.retry_s:  # do not replace a node's refusal with another node's timeout
+                    # Keep the most telling reason: a node's refusal, then a node's error, then a failed probe.
+                    if not self.retry_s and ("/" in url or len(tried) < 2):
                         reason = "%s: %r" % (url, error)
                     self.retry_s = max(self.retry_s, connection.retry_s)
                     # Index 0 is the already open connection, which may merely have gone stale. If it fails without a
@@ -76,15 +79,44 @@ class Client:
             return None
         finally:
             self.lock.release()
+            self.print_problems()
+
+    def print_problems(self) -> None:
+        """Print the errors of the network and the flash on the console, if they have changed."""
+        error, flash_error = self.error, self.log.error
+        if error:
+            check = (
+                "the key (shoal mp provision)" if "HTTP 401" in error else "Wi-Fi, address, firewall and node"
+            )
+            error = "cannot deliver: %s. Check %s" % (error, check)
+        elif "net" in self._printed:
+            error = "delivering again"
+        for topic, text in (
+            ("net", error),
+            ("flash", flash_error and "flash is full or failing: %r" % flash_error),
+        ):
+            if text and text != self._printed.get(topic):
+                self._printed[topic] = text
+                print("shoal:", text)  # noqa: T201
 
     async def push(self) -> bool:
         """Send the records that are in the log now. Does not wait for records that are added meanwhile."""
-        log = self.log
-        last = log.last
-        # Send `hello` in three cases: the connection is new, the acknowledged record number is unknown, or there are no
-        # records to send.
-        if not self.connection.writer or log.mark in (0, last):
-            await self.exchange("hello")
+        log, clock, earlier_error = self.log, self.clock, self.config.get("last_error")
+        last, flash = log.last, (log.dropped, log.error and repr(log.error))
+        # Send `hello` if the connection is new, the acknowledged record number is unknown, there are no records to
+        # send, or the flash's state has changed. It needs no flash, so it can report what the log cannot.
+        if not self.connection.writer or log.mark in (0, last) or flash != self._reported:
+            report = {
+                "start_ms": clock.start_ms,
+                "set_ms": clock.set_ms,
+                "dropped": flash[0],
+                "flash_error": flash[1],
+                "error": self.error or earlier_error,
+            }
+            await self.exchange("hello", json.dumps(report).encode())
+            self._reported = flash
+            if earlier_error:
+                self.save("last_error", "")
         setbacks = 0
         while log.mark < last:
             first, count, previous, data = log.batch()

@@ -8,6 +8,15 @@ import struct
 from .client import Client
 
 
+def _finite(value: object) -> object:
+    """Return a copy of `value` with None in place of each NaN and infinity."""
+    if isinstance(value, dict):
+        return {key: _finite(each) for key, each in value.items()}
+    if isinstance(value, (list, tuple)):
+        return list(map(_finite, value))
+    return None if isinstance(value, float) and value - value else value  # only a finite number gives 0
+
+
 class Device(Client):
     """A microcontroller as a source of events. Use it from asyncio tasks, not from interrupts or threads."""
 
@@ -16,6 +25,7 @@ class Device(Client):
         self.inherited = self.log.last  # the last record number written before this boot
         self._unsynced: list[bytes] = []
         self._due_ms = 0  # the deadline for writing the oldest unsynced event to flash
+        self._dated = 0  # all records after this number have a node's time; 0 until a node has sent its time
         self._wake = asyncio.Event()
         clock = self.clock
         if not clock.woke:
@@ -28,7 +38,7 @@ class Device(Client):
         """Record an event. Events are written to flash in batches, after at most 16 events or 5 seconds.
 
         An `urgent` event is written and sent at once. Raises ValueError if the event is too large. Returns False, and
-        raises nothing, if the flash is full or failing.
+        raises nothing, if the flash is full or failing. A NaN or an infinity is recorded as null.
         """
         now, unsynced = self.clock.now(), self._unsynced
         if not unsynced:
@@ -46,8 +56,6 @@ class Device(Client):
         A `device.dropped` event reports the loss once the flash accepts writes again.
         """
         log = self.log
-        # Reading the clock tracks the tick counter's wraparound, and saves the time for deep sleep.
-        self.clock.now()
         lost = len(self._unsynced) - log.append(self._unsynced)
         self._unsynced = []
         log.dropped += lost
@@ -58,7 +66,9 @@ class Device(Client):
         ):
             log.dropped = 0
         log.save()
-        if log.mark < log.last and not self.error:
+        self._save_clock(-1)
+        self.print_problems()
+        if (lost or log.mark < log.last) and not self.error:
             self._wake.set()
         return not lost
 
@@ -110,10 +120,23 @@ class Device(Client):
             "flash_error": log.error and repr(log.error),
         }
 
-    def close(self) -> None:
-        """Sync and disconnect. Call this before deep sleep."""
+    def close(self, sleep_s: float = -1) -> None:
+        """Sync and disconnect. Call this before a reset or deep sleep, with its seconds so that the clock continues."""
         self.sync()
+        if self.error:  # a later start tells the node
+            self.save("last_error", self.error)
+        self._save_clock(int(sleep_s * 1000))
         self.connection.close()
+
+    def _save_clock(self, sleep_ms: int) -> None:
+        """Save the clock. This also reads it, which tracks the wraparound of the tick counter."""
+        log = self.log
+        self._dated = self._dated or (self.clock.offset_ms and log.last)
+        try:
+            # Keep the old clock until the node has converted all its readings.
+            self.clock.save(sleep_ms, renew=0 < self._dated <= log.mark)
+        except OSError as error:
+            log.error = error
 
     async def _timer(self) -> None:
         """Write buffered events to flash every 5 seconds, even while a request is in flight."""
@@ -128,7 +151,10 @@ class Device(Client):
 
             body = dumps(data)
         else:
-            body = json.dumps(data, separators=(",", ":")).encode()
+            text = json.dumps(data, separators=(",", ":"))
+            if "nan" in text.lower() or "inf" in text.lower():  # copy the data only if necessary
+                text = json.dumps(_finite(data), separators=(",", ":"))
+            body = text.encode()
         type_bytes, stream_bytes = len(type.encode()), len(stream.encode())
         body = (type + stream).encode() + body
         if len(body) > 1008 or max(type_bytes, stream_bytes) > 255:

@@ -107,9 +107,14 @@ class Log:
                     if error.args[0] != 28:  # ENOSPC
                         self._size = 0
                         raise
-                    if self.full == "refuse" or len(self._firsts) < 2:
+                    if len(self._firsts) < 2 and self._size:
+                        # Other files have filled the flash. Appending needs a free block, but littlefs keeps a small
+                        # new file in its directory. The old segment's block is freed once it is acknowledged.
+                        self._size = 0
+                    elif self.full == "refuse" or len(self._firsts) < 2:
                         raise
-                    self._drop_oldest()
+                    else:
+                        self._drop_oldest()
         except (OSError, MemoryError) as error:
             self.error = error
         return self.last - before

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from shoal.devices import wire
 from shoal.devices.events import Drafter, Source
+from shoal.devices.numbers import plain_numbers
 from shoal.errors import InvalidRequest
 from shoal.types import Limits, decode_payload
 from tests.support.fakes.device_sender import batch, payload
@@ -19,6 +20,7 @@ DECODERS = (
     wire.decode_payload,
     wire.decode_file_request,
     wire.decode_probe,
+    wire.decode_report,
 )
 times = st.tuples(st.integers(0, 3), st.integers(0, 1), st.integers(-(2**63), 2**63 - 1))
 payloads = st.binary(max_size=90) | st.builds(
@@ -47,4 +49,13 @@ def test_every_record_becomes_a_readable_event_that_has_its_data(raw):
     source = Source("pump", ["*"], "0" * 16, wire.Request(None, 0, 0, 0, b""), 1_800_000_000_000)
     draft = Drafter(source, Limits()).of_record(wire.Record(1, 0, raw))
     data = decode_payload(draft.data, draft.content_type)
-    assert b64decode(data["raw"]) == raw if draft.type == "device.rejected" else raw.endswith(draft.data)
+    if draft.type == "device.rejected":
+        assert b64decode(data["raw"]) == raw
+    else:
+        assert draft.data == plain_numbers(wire.decode_payload(raw).data, cbor=bool(draft.content_type))
+
+
+@given(st.binary(), st.booleans())
+def test_rewriting_numbers_twice_changes_nothing_more(data, cbor):
+    once = plain_numbers(data, cbor=cbor)
+    assert plain_numbers(once, cbor=cbor) == once

@@ -11,57 +11,17 @@ from hypothesis import strategies as st
 
 from shoal_host.mp.logs import records
 from shoal_mp import cbor
-from shoal_mp.clock import Clock
 from shoal_mp.device import Device
 from shoal_mp.transport import mac
+from tests.support.fakes.chip_clocks import FakeEsp32
 from tests.support.fakes.scripted_device_node import configure
 from tests.support.fixtures.micropython import needs_micropython, run
 from tests.support.on_micropython.log_checks import drain
 
-YEAR_2000_MS = 946_684_800_000
-TODAY_MS = 1_800_000_000_000
-
-
-class FakeEsp32:
-    """Fakes both the `time` and the `machine` module of MicroPython on an ESP32."""
-
-    DEEPSLEEP_RESET = 4
-
-    def __init__(self):
-        self.uptime_ms, self.rtc_ms, self.cause, self.kept = 0, 0, 1, b""
-        self.RTC = lambda: self
-
-    def advance(self, ms):
-        self.uptime_ms += ms
-        self.rtc_ms += ms
-
-    def deepsleep(self, ms):
-        self.advance(ms)
-        self.uptime_ms, self.cause = 0, self.DEEPSLEEP_RESET
-
-    def ticks_ms(self):
-        return self.uptime_ms % 2**30
-
-    def time_ns(self):
-        return self.rtc_ms * 1_000_000
-
-    def gmtime(self, seconds):
-        return (2000,)
-
-    def reset_cause(self):
-        return self.cause
-
-    def memory(self, data=None):
-        self.kept = data or self.kept
-        return self.kept
-
 
 @pytest.fixture
 def board(monkeypatch):
-    board = FakeEsp32()
-    monkeypatch.setattr("shoal_mp.clock.time", board)
-    monkeypatch.setattr("shoal_mp.clock.machine", board)
-    return board
+    return FakeEsp32().install(monkeypatch)
 
 
 def stored(directory):
@@ -122,39 +82,6 @@ def test_the_count_of_refused_events_survives_deep_sleep(tmp_path, board):
     device.sync()
     assert stored(tmp_path)[-1].endswith(b'device.dropped{"count":%d}' % refused)
     assert Device(path).status()["dropped"] == 0
-
-
-def test_the_clock_continues_when_ticks_wrap_around(board):
-    clock = Clock()
-    for day in range(1, 100):
-        board.advance(86_400_000)
-        assert clock.stamp() == (0, day * 86_400_000)
-
-
-def test_ntp_gives_time_since_1970_and_does_not_move_the_clock(board):
-    clock = Clock()
-    board.rtc_ms = TODAY_MS - YEAR_2000_MS
-    assert clock.stamp() == (2, TODAY_MS)
-    board.deepsleep(500)
-    assert Clock().now() == 500
-
-
-def test_the_time_of_a_node_survives_deep_sleep_but_not_a_reset(board):
-    clock = Clock()
-    clock.offset_ms = TODAY_MS
-    clock.now()
-    board.deepsleep(500)
-    assert Clock().stamp() == (1, TODAY_MS + 500)
-    board.cause = 1
-    after_reset = Clock()
-    assert after_reset.stamp() == (0, 0)
-    assert after_reset.id != clock.id
-
-
-def test_rtc_memory_that_the_application_overwrote_starts_a_new_clock(board):
-    board.memory(bytes(24))
-    board.deepsleep(500)
-    assert not Clock().woke
 
 
 @given(st.binary(max_size=64), st.lists(st.binary()))

@@ -55,6 +55,11 @@ def test_every_event_is_delivered_or_counted(check, trouble, full):
 
 
 @pytest.mark.parametrize("progsize", [ESP32, RP2])
+def test_small_events_are_delivered_while_other_files_fill_the_flash(check, progsize):
+    assert check("emit_beside_full_flash", progsize) == list(range(60))
+
+
+@pytest.mark.parametrize("progsize", [ESP32, RP2])
 def test_syncing_every_16_events_saves_most_erases(check, progsize):
     each, grouped = (check("erases_per_event", progsize, urgent) for urgent in (True, False))
     print(f"erases per event, writes of {progsize} bytes: {each} at sync every 1, {grouped} at sync every 16")

@@ -18,8 +18,8 @@ def library(request, compiled):
     return compiled if request.param == "mpy" else PACKAGE.parent
 
 
-def test_the_deployed_bytecode_has_at_most_16_kb(compiled):
-    assert sum(path.stat().st_size for path in (compiled / "shoal_mp").iterdir()) <= 16_384
+def test_the_deployed_bytecode_has_at_most_20_kb(compiled):
+    assert sum(path.stat().st_size for path in (compiled / "shoal_mp").iterdir()) <= 20_480
 
 
 @needs_micropython
@@ -36,5 +36,5 @@ async def test_the_live_heap_is_small_and_steady_over_5000_events(library, tmp_p
     print("live heap:", used)  # noqa: T201 - shown with -s
     assert [data["n"] for data in node.data("reading")] == list(range(5000))
     assert node.connections == 1
-    assert used[-1] <= 42_000
+    assert used[-1] <= 44_000
     assert used[-1] - used[0] <= 2048

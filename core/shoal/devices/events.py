@@ -11,6 +11,7 @@ import msgspec
 from shoal.base.wildcard import compile_wildcard
 from shoal.devices import wire
 from shoal.devices.log_progress import Notice
+from shoal.devices.numbers import plain_numbers
 from shoal.errors import InvalidRequest
 from shoal.model.machine import payload as checks
 from shoal.model.machine.commands import TimedEvent, TimedWrite
@@ -32,6 +33,8 @@ class Source(NamedTuple):
     request: wire.Request
     node_ms: int
     """The node's time when the request arrived, or 0 if the node does not know the time."""
+    report: wire.Report = wire.Report()
+    """The device's latest report about the clock of `request`."""
 
     @property
     def own_stream(self) -> str:
@@ -56,7 +59,8 @@ class Draft(NamedTuple):
 
     def is_stored_as(self, event: Event) -> bool:
         """Return whether `event` stores this draft's record. Timestamps are ignored: they vary between retries."""
-        same = (event.stream_id, event.event_type, event.data_raw) == (self.stream, self.type, self.data)
+        data = plain_numbers(event.data_raw, cbor=self.content_type == CBOR)  # older nodes stored it as sent
+        same = (event.stream_id, event.event_type, data) == (self.stream, self.type, self.data)
         return same and (event.metadata or {}).get("crc") == self.metadata["crc"]
 
 
@@ -80,7 +84,7 @@ class Drafter:
         """Return the draft for a record. An invalid record becomes a `device.rejected` event with its raw bytes."""
         metadata = {"device": self._source.device, "crc": record.crc}
         try:
-            sent = wire.decode_payload(record.payload)
+            sent = read_event(record.payload)
             self._check(sent)
         except InvalidRequest as error:
             data = _encode({"reason": error.detail, "raw": record.payload})
@@ -107,15 +111,38 @@ class Drafter:
         check_data(sent.data, self._limits)
 
 
+def read_event(payload: bytes) -> wire.Payload:
+    """Decode the event in a record, with its numbers as they are stored. Raises InvalidRequest."""
+    sent = wire.decode_payload(payload)
+    return sent._replace(data=plain_numbers(sent.data, cbor=sent.format == wire.CBOR_FORMAT))
+
+
+def recorded_quality(sent: wire.Payload) -> str:
+    """Return the quality of the time as recorded. A device's clock that shows a date was once set by a node."""
+    quality = wire.QUALITIES[sent.quality]
+    return "estimated" if quality == "unknown" and FIRST_US <= sent.time_ms * 1000 <= LAST_US else quality
+
+
 def _time_of(sent: wire.Payload, source: Source) -> tuple[int | None, str]:
     """Return the event's time in microseconds (None if unknown or implausible) and its `time_quality`."""
-    time_ms, quality = sent.time_ms, wire.QUALITIES[sent.quality]
+    time_ms, quality = sent.time_ms, recorded_quality(sent)
+    if quality in {"unknown", "estimated"} and sent.clock == source.request.clock and source.node_ms:
+        time_ms, quality = _converted(time_ms, source.node_ms - source.request.now_ms, source.report)
     if quality == "unknown":
-        if sent.clock != source.request.clock or not source.node_ms:
-            return None, quality
-        time_ms, quality = source.node_ms - (source.request.now_ms - time_ms), "node"
+        return None, quality
     latest_us = source.node_ms * 1000 + JUMP_US if source.node_ms else LAST_US
     return (time_ms * 1000, quality) if FIRST_US <= time_ms * 1000 <= latest_us else (None, "implausible")
+
+
+def _converted(clock_ms: int, behind_ms: int, report: wire.Report) -> tuple[int, str]:
+    """Return the Unix time and the quality of a reading of the device's clock, which is now `behind_ms` behind."""
+    if not report.start_ms or clock_ms >= report.start_ms:
+        return clock_ms + behind_ms, "node"
+    if (
+        0 < report.set_ms <= clock_ms
+    ):  # the clock was right at `set_ms`, so assume that it has drifted evenly since
+        behind_ms = behind_ms * (clock_ms - report.set_ms) // (report.start_ms - report.set_ms)
+    return clock_ms + behind_ms, "estimated"
 
 
 def writes_of(

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from functools import partial
-from typing import Literal, NamedTuple, Protocol
+from typing import Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds
+from shoal.base.text import escape_controls
 from shoal.config import DEFAULT_STORE
 from shoal.devices import wire
 from shoal.devices.events import Source
@@ -24,6 +26,10 @@ from shoal.store.local import LocalStore
 from shoal.types import timestamp
 
 Action = Literal["hello", "events", "file"]
+
+_ERROR_CHARACTERS: Final = 200
+
+_log = logging.getLogger("shoal.devices")
 
 
 class FleetNode(Protocol):
@@ -49,6 +55,25 @@ class _Contact(msgspec.Struct):
     seen_us: int | None = None
     address: str | None = None
     error: str | None = None
+    report: wire.Report = wire.Report()
+    clock: int | None = None
+    """The id of the clock that `report` describes."""
+
+
+def _problem_in(report: wire.Report) -> str | None:
+    """Describe the problems that a device reports, with their remedy."""
+    problems = []
+    if report.flash_error:
+        lost = f", and {report.dropped} events were lost" if report.dropped else ""
+        problems.append(
+            f"the device's flash was full or failed ({report.flash_error[:_ERROR_CHARACTERS]}){lost}: "
+            "remove files that its program has written, or check the settings of its log"
+        )
+    if report.error:
+        problems.append(
+            f"the device's previous attempt to deliver failed: {report.error[:_ERROR_CHARACTERS]}"
+        )
+    return escape_controls("; ".join(problems)) or None
 
 
 class Fleet:
@@ -76,8 +101,12 @@ class Fleet:
             raise TooBusy("another request of this device is in progress: try again")
         contact.in_flight, contact.seen_us, contact.address = True, self._clock.wall().epoch_us, address
         try:
-            source = Source(name, device.streams, log, wire.decode_request(body), self._known_time_ms())
-            contact.version = source.request.version
+            request = wire.decode_request(body)
+            contact.version = request.version
+            if action == "hello":
+                self._note_report(name, request)
+            report = contact.report if contact.clock == request.clock else wire.Report()
+            source = Source(name, device.streams, log, request, self._known_time_ms(), report)
             mark, extra, contradicted = await self._execute(action, source, device, key)
         except ShoalError as error:
             contact.error = error.detail
@@ -88,6 +117,14 @@ class Fleet:
         return wire.encode_response(
             key, signed.mac, mark.hwm, mark.crc, self._known_time_ms(), extra
         ), contradicted
+
+    def _note_report(self, name: str, hello: wire.Request) -> None:
+        """Keep the report of a `hello`. Log a problem when it begins, since the device repeats it in each report."""
+        contact, report = self._contacts[name], wire.decode_report(hello.rest)
+        before = contact.report
+        if (report.flash_error and not before.flash_error) or (report.error and not before.error):
+            _log.warning("microcontroller %s: %s", name, _problem_in(report))
+        contact.report, contact.clock = report, hello.clock
 
     async def _authenticate(
         self, name: str, signed: wire.Signed, address: str | None
@@ -147,6 +184,7 @@ class Fleet:
         """Return the description of a device that is shown to administrators. Raises Unavailable."""
         marks, contact = await load_marks(self._store(), name), self._contacts[name]
         registered = await self.registry.load()
+        error = contact.error or _problem_in(contact.report)
         return RegisteredDevice(
             name=name,
             target=device.target,
@@ -156,6 +194,6 @@ class Fleet:
             version=contact.version,
             last_seen=None if contact.seen_us is None else timestamp(contact.seen_us),
             address=contact.address,
-            last_error=registered.problem if name in registered.damaged else contact.error,
+            last_error=registered.problem if name in registered.damaged else error,
             logs=[DeviceLog(mark.log, mark.hwm) for mark in marks.value.logs],
         )

@@ -5,7 +5,9 @@ from __future__ import annotations
 import hmac
 from binascii import crc32
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+
+import msgspec
 
 from shoal.errors import InvalidRequest
 
@@ -54,6 +56,23 @@ class Request(NamedTuple):
     now_ms: int
     version: int
     rest: bytes
+
+
+_Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+
+
+class Report(msgspec.Struct, frozen=True):
+    """What a device says about itself in `hello`. Older clients say nothing."""
+
+    start_ms: _Count = 0
+    """The device's clock at its last start. Earlier readings of that clock precede a sleep or a reset."""
+    set_ms: _Count = 0
+    """The Unix time to which that clock was once set, or 0."""
+    dropped: _Count = 0
+    """How many events were lost, and could not be reported in the log yet."""
+    flash_error: str | None = None
+    error: str | None = None
+    """Why the previous attempt to deliver failed."""
 
 
 class Record(NamedTuple):
@@ -105,6 +124,14 @@ def decode_request(body: bytes) -> Request:
     return Request(
         parent.hex() if any(parent) else None, clock, now_ms, version, body[_REQUEST.size : -MAC_BYTES]
     )
+
+
+def decode_report(rest: bytes) -> Report:
+    """Decode the report of a `hello` request. An unreadable report raises nothing, so it cannot block delivery."""
+    try:
+        return msgspec.json.decode(rest or b"{}", type=Report)
+    except (ValueError, RecursionError, msgspec.DecodeError):
+        return Report(error="its report cannot be read")
 
 
 def decode_batch(rest: bytes) -> Batch:

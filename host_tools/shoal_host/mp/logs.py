@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.devices import wire
+from shoal.devices.events import read_event, recorded_quality
 from shoal.errors import InvalidRequest
 from shoal.model.machine.payload import check_json, decode_cbor
 from shoal.types import Limits
@@ -90,7 +91,7 @@ def _events(contents: Mapping[str, bytes]) -> Iterator[LoggedEvent | BadRecord]:
 
 def _decode(seq: int, payload: bytes) -> LoggedEvent | BadRecord:
     try:
-        event = wire.decode_payload(payload)
+        event = read_event(payload)
         if event.format == wire.CBOR_FORMAT:
             data = decode_cbor(event.data, Limits())
         else:
@@ -98,6 +99,4 @@ def _decode(seq: int, payload: bytes) -> LoggedEvent | BadRecord:
             data = msgspec.Raw(event.data)
     except InvalidRequest as error:
         return BadRecord(seq, error.detail, payload)
-    return LoggedEvent(
-        seq, event.time_ms, wire.QUALITIES[event.quality], event.stream or None, event.type, data
-    )
+    return LoggedEvent(seq, event.time_ms, recorded_quality(event), event.stream or None, event.type, data)

@@ -88,6 +88,27 @@ def erases_per_event(progsize, urgent):
         return (flash.erases - before) / 480
 
 
+def emit_beside_full_flash(progsize):
+    """Emit and deliver 60 events while other files take every free block. Returns those delivered."""
+
+    def fill(prefix):
+        for index in range(os.statvfs(".")[3]):
+            try:
+                files.write("%s-%d" % (prefix, index), "wb", bytes(3000))
+            except OSError:  # the directory has taken the last block
+                return
+
+    with Flash(12, progsize):
+        device = _device()
+        delivered = []
+        for n in range(60):
+            if n >= 10:
+                fill("other%d" % n)
+            device.emit("reading", n, urgent=True)
+            delivered += drain(device.log)
+    return _data(delivered, b"reading")
+
+
 def emit_through(trouble, full):
     """Emit 1,100 events, the middle 1,000 during `trouble`. Returns those delivered and the count reported lost."""
     with Flash(10) as flash:

@@ -107,5 +107,7 @@ def _describe(record: LoggedEvent | BadRecord) -> str:
         return f"{record.error}  {record.data_base64.hex()}".rstrip()
     dated = record.time_quality != "unknown" and FIRST_US <= record.time_ms * 1000 <= LAST_US
     when = local_time(record.time_ms * 1000) if dated else f"clock at {record.time_ms} ms"
+    if record.time_quality == "estimated":
+        when += " (estimated)"
     names = [visible(name) for name in (record.stream_id, record.event_type) if name]
     return "  ".join((when, *names, json_document(record.data).decode()))

@@ -1,0 +1,49 @@
+"""Rewrites the floats that a microcontroller sends, so that the store accepts them and shows them as intended."""
+
+from __future__ import annotations
+
+import re
+from math import isfinite
+from struct import Struct
+from typing import Final
+
+_STRING_OR_NOT_FINITE: Final = re.compile(rb'("(?:[^"\\]|\\.)*"?)|-?\b(?:nan|inf)\b', re.DOTALL)
+_SINGLE: Final = Struct(">f")
+_DOUBLE: Final = Struct(">d")
+_CBOR_FLOATS: Final = {0xFA: _SINGLE, 0xFB: _DOUBLE}
+_CBOR_NULL: Final = b"\xf6"
+_CBOR_STRINGS: Final = (2, 3)
+
+
+def plain_numbers(data: bytes, *, cbor: bool) -> bytes:
+    """Replace MicroPython's `nan` and `inf` with null. Data that is invalid for another reason stays invalid.
+
+    In CBOR, a float of single precision also becomes the shortest decimal that it stands for: 21.3, not 21.2999992.
+    """
+    return _plain_cbor(data) if cbor else _STRING_OR_NOT_FINITE.sub(lambda found: found[1] or b"null", data)
+
+
+def _plain_cbor(data: bytes) -> bytes:
+    parts, start = [], 0
+    while start < len(data):
+        major, info = divmod(data[start], 32)
+        end = start + 1 + (1 << (info - 24) if 24 <= info <= 27 else 0)
+        if major in _CBOR_STRINGS:
+            end += info if info < 24 else int.from_bytes(data[start + 1 : end])
+        item = data[start:end]
+        parts.append(_plain_float(item) if item[0] in _CBOR_FLOATS and end <= len(data) else item)
+        start = end
+    return b"".join(parts)
+
+
+def _plain_float(item: bytes) -> bytes:
+    layout = _CBOR_FLOATS[item[0]]
+    (value,) = layout.unpack(item[1:])
+    if not isfinite(value):
+        return _CBOR_NULL
+    # From 2**24 on, every value is a whole number. Rounding it would gain nothing, and could overflow.
+    if layout is _DOUBLE or abs(value) >= 2**24:
+        return item
+    decimals = (float(f"{value:.{digits}g}") for digits in range(1, 10))
+    shortest = next(each for each in decimals if _SINGLE.pack(each) == item[1:])
+    return item if shortest == value else b"\xfb" + _DOUBLE.pack(shortest)

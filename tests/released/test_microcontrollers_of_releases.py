@@ -1,0 +1,87 @@
+"""Devices that the last release deployed work with today's node and tools, and today's client with that release."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import subprocess
+import sys
+
+import pytest
+
+from shoal_mp.device import Device
+from tests.released.test_alarms_of_releases import level_2, released_node  # noqa: F401 - a fixture
+from tests.support.fakes.chip_clocks import FakePico
+from tests.support.fakes.device_sender import Sender
+from tests.support.fakes.scripted_device_node import configure
+from tests.support.fixtures.http_node import running_node
+from tests.support.fixtures.micropython import command, needs_micropython
+from tests.support.fixtures.mp_cli import mp, read_json
+from tests.support.released.build import environ_of
+
+APP = """
+async def main(device):
+    device.emit("t", [%d, float("nan")])
+    return 0.01
+"""
+
+
+def update_by_air_and_cable(home, url, release):
+    def released_mp(*arguments):
+        line = [sys.executable, "-c", "from shoal_host.cli import main; main()", "mp", *arguments]
+        subprocess.run(line, env=environ_of(release), check=True, capture_output=True)
+
+    def start():
+        subprocess.run(command("main.py", heap="128k"), cwd=flash, check=True, timeout=60)
+
+    flash, app = home / "flash", home / "app/app.py"
+    app.parent.mkdir()
+    flash.mkdir()
+    app.write_text(APP % 1)
+    mp("provision", "barn", "--url", url)
+    released_mp("deploy", "barn", "app", "--folder", "flash")
+    (flash / "main.old").write_text("the owner's own program")
+    app.write_text(APP % 2)
+    mp("release", "app", "--url", url)
+    mp("rotate", "barn", "--url", url)
+    start()  # installs the release
+    start()  # confirms it
+    assert read_json(flash / "boot.st")["version"] == 1
+    settings = read_json(flash / "dev.json")
+    offline = {"urls": [], "last_url": "", "boot": {"send_within_s": 0}}
+    (flash / "dev.json").write_text(json.dumps(settings | offline))
+    start()  # leaves a reading in the log
+    app.write_text(APP % 3)
+    mp("deploy", "barn", "app", "--folder", "flash")
+    assert read_json(flash / "dev.json")["key"] == settings["key"]
+    assert (flash / "main.old").read_text() == "the owner's own program"
+    start()
+
+
+@needs_micropython
+async def test_a_released_client_takes_a_release_and_then_todays_client(level_2, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.chdir(tmp_path)
+    async with running_node(tmp_path / "board") as node:
+        await asyncio.to_thread(update_by_air_and_cable, tmp_path, node.url, level_2)
+        stored = await Sender(node, "barn").stored()
+        assert [each for each in stored if isinstance(each, list)] == [[n, None] for n in (1, 2, 2, 3)]
+        assert len((await Sender(node, "barn").admin("GET")).json["logs"]) == 1
+
+
+@pytest.mark.soak
+async def test_a_released_node_dates_the_readings_of_a_sleeping_pico(level_2, tmp_path, monkeypatch):  # noqa: F811
+    async def wakes(url):
+        path = configure(tmp_path, name="barn", urls=[url])
+        for online in (True, False, True):
+            device = Device(path)
+            device.emit("t", [float("nan")])
+            assert not online or await device.flush()
+            device.close(60)
+            chip.deepsleep(60_000)
+
+    chip = FakePico().install(monkeypatch)
+    async with released_node(tmp_path / "board", level_2) as node:
+        barn = await Sender(node, "barn").register()
+        await asyncio.to_thread(asyncio.run, wakes(node.url))
+        assert await barn.stored() == ["device.booted", [None], [None], [None]]
+        assert {event["metadata"]["time_quality"] for event in await barn.events()} == {"node"}
