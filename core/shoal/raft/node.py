@@ -116,13 +116,12 @@ class RaftNode:
     @property
     def is_witness(self) -> bool:
         """Whether the configuration in force makes this node a witness, which keeps only the log."""
-        member = self._state.member
-        return member is not None and member.witness
+        return self._state.roster.is_witness
 
     @property
     def stateless(self) -> bool:
         """Whether this node has no state machine to apply entries to."""
-        return self.rebuilding or self.is_witness
+        return self.rebuilding or self._state.roster.is_witness
 
     @property
     def everywhere(self) -> int:

@@ -50,6 +50,7 @@ class Roster:
         found = self.by_id.get(own.node_id)
         self.own = found if found is not None and found.incarnation == own.incarnation else None
         self.votes = self.own is not None and self.own.voter
+        self.is_witness = self.own is not None and self.own.witness
         self.is_alone = self.votes and sum(member.voter for member in members) == 1
 
 
@@ -95,11 +96,6 @@ class State:
         if self._roster.configuration is not configuration:
             self._roster = Roster(configuration, self.own)
         return self._roster
-
-    @property
-    def member(self) -> Member | None:
-        """This node's `Member` in the configuration, or None if no member has this node id and data directory id."""
-        return self.roster.own
 
     @property
     def votes(self) -> bool:
