@@ -43,6 +43,8 @@ from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, 
 BACKLOG_HIGH = 4_000
 LANE_LIMIT = 1_000_000
 COMMITTED_BYTES = 16 * 1024 * 1024
+FOLLOWER_FLUSH_MS = 100
+"""How long a follower collects applied entries for the writer thread. Reads find them in memory meanwhile."""
 
 
 class Committed:
@@ -102,7 +104,7 @@ class Sequencer:
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(applier)
         """Holds the stores in memory, and the index and term of the last applied entry."""
-        self._turn_set = self._sweeping = False
+        self._turn_set = self._sweeping = self._flush_set = False
         self.committed_entries = Committed()
         self._in_flight: InFlight | None = None
         self._closing = self._broken = False
@@ -226,7 +228,16 @@ class Sequencer:
             self._propose(batch, use_reserve=False)
         elif not self._busy:
             self._idle.set()
-        if not batch or self.decider.holds_many:
+        if self.decider.holds_many or (not batch and self._consensus.serves):
+            self.decider.flush()
+        elif not batch and not self._flush_set:
+            # A follower is idle after every entry, even under load. Waking the writer each time doubles its CPU time.
+            self._flush_set = True
+            self._loop.call_later(FOLLOWER_FLUSH_MS / 1_000, self._flush_late)
+
+    def _flush_late(self) -> None:
+        self._flush_set = False
+        if not self._closing:
             self.decider.flush()
 
     def _propose(self, batch: list[Pending], *, use_reserve: bool) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import msgspec
 import pytest
 
@@ -126,3 +128,17 @@ async def test_entries_that_wait_to_be_decided_are_limited_in_bytes(monkeypatch)
     assert waiting.take().index == 1
     assert not waiting.is_full
     assert waiting.next_index == 2
+
+
+async def test_a_follower_collects_entries_for_the_writer_until_a_timer_fires(node, monkeypatch):
+    node.role, node.serves, node.leader = "follower", False, "other"
+    timers = []
+    monkeypatch.setattr(asyncio.get_running_loop(), "call_later", lambda _, call: timers.append(call))
+    for first in (1, 4):
+        for index in range(first, first + 3):
+            node.sequencer.take([Entry(index, 1, Kind.NO_OP, b"")])
+            await node.turn()
+        assert len(node.applied) == first - 1
+        timers.pop()()
+        assert not timers
+    assert node.flushes == [3, 3]
