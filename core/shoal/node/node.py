@@ -163,7 +163,9 @@ class Node:
         self._make_stores()
         for name, store in self._engine.stores.items():
             self.sequencer.decider.stores[name] = StoreMemory(
-                store.state, subscriptions=store.subscriptions()
+                store.state,
+                subscriptions=store.subscriptions(),
+                greatest_uuid=opened.greatest_uuids.get(name),
             )
             self._stores.serve(name, self._engine.created[name])
         self.consensus.start()

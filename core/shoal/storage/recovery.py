@@ -111,6 +111,8 @@ class Opened(msgspec.Struct):
     rebuilding: bool = False
     last_event_us: int = 0
     """The time of the last event, with clock corrections applied, or 0 if there are no events."""
+    greatest_uuids: dict[str, bytes | None] = {}
+    """Maps each store to its greatest event id that is a UUID."""
 
     @property
     def applied(self) -> int | None:
@@ -287,7 +289,16 @@ def open_storage(
         raise
     notes += [*engine.notes, *_notes_of_level(journal, engine)]
     last_event_us = max((store.last_event_us for store in engine.stores.values()), default=0)
-    return Opened(journal, engine, notes, witness=witness, rebuilding=rebuilding, last_event_us=last_event_us)
+    uuids = {name: store.greatest_uuid() for name, store in engine.stores.items()}
+    return Opened(
+        journal,
+        engine,
+        notes,
+        witness=witness,
+        rebuilding=rebuilding,
+        last_event_us=last_event_us,
+        greatest_uuids=uuids,
+    )
 
 
 def _remove_interrupted_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:

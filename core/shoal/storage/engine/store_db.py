@@ -131,6 +131,13 @@ class StoreDb:
         except apsw.CorruptError:  # the next read or write of events reports the damage
             return self.state.epoch_us
 
+    def greatest_uuid(self) -> bytes | None:
+        """Return the greatest event id that is a UUID, or None if the index of ids is damaged."""
+        try:
+            return queries.greatest_uuid(self.db.connection)
+        except apsw.CorruptError:  # the next lookup of an id reports the damage
+            return None
+
     def subscription(self, name: str) -> SubscriptionState | None:
         """Return a subscription's applied state, even if its row has not been flushed yet."""
         return self._subscriptions.states.get(name)

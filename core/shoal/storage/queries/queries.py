@@ -93,6 +93,12 @@ def last_event_us(connection: apsw.Connection) -> int | None:
     return None if row is None else int(row[0])
 
 
+def greatest_uuid(connection: apsw.Connection) -> bytes:
+    """Return the greatest event id that is a UUID, or empty bytes if there is none."""
+    found = connection.execute("SELECT max(event_id) FROM event").get  # SQLite sorts blobs after text
+    return found if isinstance(found, bytes) else b""
+
+
 def stored_ids(
     connection: apsw.Connection, stream_id: str, event_ids: Sequence[bytes | str]
 ) -> dict[bytes | str, StoredId]:

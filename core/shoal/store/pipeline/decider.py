@@ -276,7 +276,7 @@ class Decider:
         if isinstance(command, DropStore):
             self.stores.pop(store, None)
         elif isinstance(command, CreateStore) and store not in self.stores:
-            self.stores[store] = StoreMemory(StoreState(), since=index)
+            self.stores[store] = StoreMemory(StoreState(), since=index, greatest_uuid=b"")
             self.listeners.setdefault(store, _ignore_change)
 
     # -- results for the database ----------------------------------------------------------------
@@ -349,7 +349,7 @@ def _add_needs(need: Need, memory: StoreMemory, commands: Iterable[Command]) -> 
                 elif heads[stream_id] is None:
                     continue
                 for event in write.events:
-                    if event.own_id:
+                    if event.own_id and memory.may_have_committed(stream_id, event.event_id):
                         need.ids.setdefault(stream_id, []).append(event.event_id)
         elif isinstance(command, DeleteStream | CutStream | SaveSnapshot) and command.stream_id not in heads:
             need.heads.add(command.stream_id)

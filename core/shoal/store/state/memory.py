@@ -30,14 +30,14 @@ from shoal.model.machine.subscriptions import (
     SubscriptionState,
 )
 from shoal.model.reads.query import compile_filter
-from shoal.model.rows import DATA, EVENT_TYPE, METADATA, POSITION, STREAM_ID, TAGS, VERSION, Row
+from shoal.model.rows import DATA, EVENT_ID, EVENT_TYPE, METADATA, POSITION, STREAM_ID, TAGS, VERSION, Row
 from shoal.model.time.timestamps import happened, span_of
 from shoal.store.state.tail import MemoryTail
 from shoal.types import EventFilter, Query
 
 HEADS_CACHED = 10_000
 _NEVER = 2**63 - 1
-_data_of, _metadata_of = itemgetter(DATA), itemgetter(METADATA)
+_id_of, _data_of, _metadata_of = itemgetter(EVENT_ID), itemgetter(DATA), itemgetter(METADATA)
 
 
 def _all_of(rows: list[Row]) -> list[Row]:
@@ -64,7 +64,11 @@ class StoreMemory:
     """
 
     def __init__(
-        self, state: StoreState, since: int = 0, subscriptions: dict[str, SubscriptionState] | None = None
+        self,
+        state: StoreState,
+        since: int = 0,
+        subscriptions: dict[str, SubscriptionState] | None = None,
+        greatest_uuid: bytes | None = None,
     ) -> None:
         self.state = state
         self.subscriptions: dict[str, SubscriptionState] = subscriptions or {}
@@ -72,6 +76,8 @@ class StoreMemory:
         self._unreported: list[Row] = []
         self.since = since
         self.base = state.position
+        self.greatest_uuid = greatest_uuid
+        """No event up to `base` has a greater UUID as its id. None means that no such bound is known."""
         self.events_appended = 0
         self.bytes_appended = 0
         self.tail = MemoryTail()
@@ -179,6 +185,9 @@ class StoreMemory:
 
     def forget(self, index: int, position: int) -> None:
         """Release what SQLite has committed: the deletes up to entry `index`, and the rows up to `position`."""
+        if self.greatest_uuid is not None:
+            ids = map(_id_of, self.tail.between(0, position, backward=False))
+            self.greatest_uuid = max([self.greatest_uuid, *[each for each in ids if type(each) is bytes]])
         self.tail.forget(position)
         if self._deletes and self._deletes[0][0] <= index:
             self._forget_deletes(index)
@@ -204,6 +213,14 @@ class StoreMemory:
         """Look up an event id among the stream's uncommitted rows. Returns None if the id is not there."""
         row = self.tail.of_id(stream_id, event_id)
         return None if row is None else stored_id_of(row)
+
+    def may_have_committed(self, stream_id: str, event_id: bytes | str) -> bool:
+        """Whether the id must be looked up in SQLite. A client's UUID rarely must, because those grow with time."""
+        head, greatest = self.heads.get(stream_id), self.greatest_uuid
+        # The ids of removed events are kept in another table, which `greatest_uuid` does not cover.
+        if head is None or head.visible_from or greatest is None:
+            return True
+        return isinstance(event_id, str) or event_id <= greatest
 
     def hides(self, row: Row) -> bool:
         """Whether the row is hidden by a delete that SQLite has not committed."""
