@@ -166,6 +166,7 @@ class Stores:
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, ChangeTokens):
+            self._sequencer.decider.flush()  # a revocation takes effect only when the writer has applied it
             return
         name = command.store
         if isinstance(command, CreateStore):
