@@ -1,4 +1,4 @@
-"""The device's transport: message authentication, one HTTP connection, and node discovery over UDP."""
+"""The device's transport: message authentication, one HTTP connection, and the addresses of nodes."""
 
 import asyncio
 import os
@@ -30,11 +30,16 @@ def authentic(key: bytes, head: bytes, data: bytes) -> bool:
 class Connection:
     """A keep-alive connection that opens at the first request. After any error it must be closed."""
 
-    def __init__(self, ca: str | None) -> None:
+    def __init__(self, ca: str | None, timeout_s: float = 15) -> None:
         self.url = ""  # the node's URL; change it only while the connection is closed
         self.ca = ca
+        # A node that is switched off never responds, so connecting gets less time than a whole request.
+        self.connect_s = max(5, timeout_s / 3)
         self.writer: Any = None
         self.retry_s = 0  # how long to wait, if the node has refused a request
+        self.addresses: dict[str, str] = {}  # the last known IP address of each host name
+        self.offline: str | None = None  # why Wi-Fi is down, "" while it joins, or None
+        self.look_up: Any = None  # set on a chip, where a name lookup blocks and must be rare
 
     async def post(self, path: str, *parts: bytes | memoryview) -> bytes:
         """Send the concatenated parts and return the body of the response, which is not yet authenticated."""
@@ -71,13 +76,38 @@ class Connection:
             context.verify_mode = ssl.CERT_REQUIRED
             context.load_verify_locations(cadata=a2b_base64(self.ca))
         host, _, port = address.partition(":")
-        self.reader, self.writer = await asyncio.open_connection(
-            host, int(port or (443 if context else 80)), ssl=context
+        address = self.addresses.get(host, host)
+        if self.look_up and _is_name(address):
+            raise OSError("no address for " + host)
+        self.reader, self.writer = await asyncio.wait_for(
+            asyncio.open_connection(
+                address, int(port or (443 if context else 80)), ssl=context, server_hostname=context and host
+            ),
+            self.connect_s,
         )
         # MicroPython does not set TCP_NODELAY by default. Its Unix build lacks the constant, so fall back to the value
         # 1.
         if hasattr(self.writer, "s") and not context:
             self.writer.s.setsockopt(6, getattr(socket, "TCP_NODELAY", 1), 1)
+
+    async def resolve(self, url: str) -> bool:
+        """Look up the host name of `url`, and return whether its address has changed."""
+        host = _host(url)
+        # On a computer, asyncio looks the name up when it connects.
+        return self.learn(host, await self.look_up(host) if self.look_up and _is_name(host) else host)
+
+    def learn(self, host: str, address: "Any") -> bool:
+        """Remember the address of a host name, and return whether it is new. `address` may be a socket address."""
+        if not (address and _is_name(host)):
+            return False
+        if isinstance(address, tuple):
+            address = address[0]
+        elif not isinstance(address, str):  # the unix port has the bytes of a sockaddr_in
+            address = "%d.%d.%d.%d" % tuple(address[4:8])
+        changed = self.addresses.get(host, host) != address
+        if changed:
+            self.addresses[host] = address
+        return bool(changed)
 
     async def read(self, data: bytes) -> bytes:
         """Read more bytes from the connection, and return them appended to `data`."""
@@ -101,10 +131,21 @@ def _header(head: bytes, name: bytes) -> int:
     return int(value) if value.isdigit() else 0
 
 
-async def probe(name: str, key: bytes, address: str, config: "dict[str, Any]", tried: list[str]) -> str:
+def _host(url: str) -> str:
+    return url.partition("//")[2].partition("/")[0].partition(":")[0]
+
+
+def _is_name(host: str) -> bool:
+    return bool(host.strip("0123456789."))
+
+
+async def probe(
+    name: str, key: bytes, address: str, config: "dict[str, Any]", tried: list[str], connection: "Any" = None
+) -> str:
     """Send a discovery datagram, and return the URL of the first node that responds with a valid MAC.
 
-    URLs in `tried` are ignored. Returns "" if no such response arrives within a second.
+    If the URL has a host name, `connection` learns the sender's address for it. URLs in `tried` are ignored unless
+    that address is new. Returns "" if no such response arrives within a second.
     """
     message = b"EVQ1" + os.urandom(8) + name.encode()
     signature = mac(key, message)
@@ -118,12 +159,12 @@ async def probe(name: str, key: bytes, address: str, config: "dict[str, Any]", t
         for _ in range(50):  # poll, because MicroPython's asyncio does not support UDP
             await asyncio.sleep(0.02)
             try:
-                answer = udp.recv(256)
+                answer, sender = udp.recvfrom(256)
             except OSError:  # nothing has arrived
                 continue
             if answer[:4] == b"EVR1" and authentic(key, signature, answer):
                 url = answer[4:-32].decode()
-                if url not in tried:
+                if (connection and connection.learn(_host(url), sender)) or url not in tried:
                     return url
     finally:
         udp.close()
