@@ -1,31 +1,43 @@
-"""The hardware of the ESP32 and the RP2: watchdog, deep sleep and Wi-Fi."""
+"""The hardware of the ESP32 and the RP2: watchdog, deep sleep, Wi-Fi and name lookups."""
 
 import asyncio
+import socket
 import sys
+import time
 
 import machine
+
+if False:  # for the type checker: MicroPython has no such module
+    from typing import Any
+
+    from .device import Device
 
 _RP2 = sys.platform == "rp2"
 _CONTROL = 0x400D8000 if "RP2350" in sys.implementation._machine else 0x40058000  # noqa: SLF001
 # This register tells a watchdog timeout from a software reset. The RP2 SDK sets it when enabling the watchdog, and
 # clears it before a software reset.
 _SCRATCH = _CONTROL + 0x1C
+_paused: dict[str, int] = {}  # the time until which a host name is not looked up; "" stands for all names
 
 
 def hung() -> bool:
     """Return whether a watchdog timeout caused the last reset.
 
     The RP2 also reports WDT_RESET after a software reset or deep sleep, so its scratch register is checked too.
+    Some ESP32 report it after a power cut. Their RTC has then only just started, in 1970 or 2000.
     """
-    return bool(machine.reset_cause() == machine.WDT_RESET and (not _RP2 or machine.mem32[_SCRATCH]))
+    ran = machine.mem32[_SCRATCH] if _RP2 else time.time() % 946_684_800 > 30
+    return bool(ran and machine.reset_cause() == machine.WDT_RESET)
+
+
+def _arm(_timer: object = None) -> "Any":
+    # The RP2040 allows a timeout of at most 8.3 s. The ESP32 needs a longer one, because its network stack can block.
+    return machine.WDT(timeout=8300 if _RP2 else 60_000)
 
 
 async def feed() -> None:
-    """Start the watchdog and keep feeding it.
-
-    The RP2040 allows a timeout of at most 8.3 s. The ESP32 needs a longer one, because its network stack can block.
-    """
-    watchdog = machine.WDT(timeout=8300 if _RP2 else 60_000)
+    """Start the watchdog and keep feeding it."""
+    watchdog = _arm()
     while True:
         watchdog.feed()
         await asyncio.sleep(0.5)
@@ -44,30 +56,103 @@ def stop() -> None:
 
 def reset(sleep_s: float) -> None:
     """Reset the board, after `sleep_s` seconds of deep sleep if that is not 0."""
-    if sleep_s:
-        longest_s = 4200 if _RP2 else 2_000_000  # MicroPython rejects much longer sleeps
-        machine.deepsleep(max(1, int(min(sleep_s, longest_s) * 1000)))
+    left_ms = int(sleep_s * 1000)
+    if sleep_s and not _RP2:
+        machine.deepsleep(max(1, left_ms))
+    # An RP2's deep sleep is a light sleep and a reset. Any interrupt ends that sleep, and it lasts 71 minutes at most.
+    ticks = time.ticks_ms()  # type: ignore[attr-defined]
+    while left_ms > 0:
+        machine.lightsleep(min(left_ms, 4_000_000))
+        before, ticks = ticks, time.ticks_ms()  # type: ignore[attr-defined]
+        left_ms -= (ticks - before) & 0x3FFFFFFF  # ticks wrap around
     machine.reset()
 
 
-async def keep_connected(config: dict[str, str]) -> None:
-    """Connect to Wi-Fi, and reconnect whenever the link is down. Other tasks keep running while it connects."""
+async def look_up(device: "Device", host: str) -> "Any":
+    """Return the socket address of `host`, or None.
+
+    A lookup blocks all tasks, for 7 seconds for each silent name server. After a slow lookup, that name is therefore
+    not looked up for ten minutes, and other names not for one minute.
+    """
     import network
 
-    station = network.WLAN(network.STA_IF)
+    await asyncio.sleep(0.1)  # let the application run between two lookups
+    began_ms = device.clock.now()
+    station = _RP2 and hasattr(network, "WLAN") and network.WLAN(network.STA_IF)
+    # Before MicroPython 1.28, a lookup on an RP2 never ends while the link is down.
+    unlinked = station and station.active() and not station.isconnected()
+    if unlinked or began_ms < max(_paused.get(host, 0), _paused.get("", 0)):
+        return None
+    device.sync()
+    timer = None
+    if _RP2:
+        # The lookup can outlast the watchdog. The timer starts the watchdog again if the link fails meanwhile.
+        if hasattr(machine, "Timer"):
+            timer = machine.Timer(mode=machine.Timer.ONE_SHOT, period=30_000, callback=_arm)
+        stop()
+    try:
+        return socket.getaddrinfo(host, 80, socket.AF_INET)[0][-1]
+    except OSError:  # the attempt has already reported that this node has no address, or does not respond
+        return None
+    finally:
+        _arm().feed()
+        if timer:
+            timer.deinit()
+        if device.clock.now() - began_ms > 2000:
+            _paused[host], _paused[""] = began_ms + 600_000, began_ms + 60_000
+
+
+async def keep_connected(device: "Device") -> None:
+    """Join the Wi-Fi network whenever the link is down, and keep `device.connection.offline` up to date."""
+    import network
+
+    connection, station = device.connection, network.WLAN(network.STA_IF)
+    config, problem, began_ms, joining = device.config["wifi"], "", None, False
+    if _RP2 and "country" in config:  # an ESP32's radio ignores it
+        network.country(config["country"])
     try:
         while True:
+            now = device.clock.now()
             try:
-                if not station.isconnected():
-                    station.active(True)
-                    # The ESP32 refuses `connect` while a previous attempt is in progress.
-                    station.disconnect()
-                    await asyncio.sleep(0.1)
-                    station.connect(config["ssid"], config.get("password"))
-            except OSError as error:
-                print("wifi", error)  # noqa: T201
-            await asyncio.sleep(20)
+                if station.isconnected():
+                    problem, began_ms = "", None
+                elif began_ms is None or now - began_ms > 20_000:
+                    began_ms, joining = now, False
+                    await _join(station, config)
+                    joining = True
+                elif joining:
+                    problem = _failure(station.status(), now - began_ms) or problem
+            except (OSError, RuntimeError) as error:  # an ESP32 raises both
+                problem, began_ms = str(error), now
+            offline = None if began_ms is None else problem and "Wi-Fi: " + problem
+            if offline != connection.offline:
+                connection.offline = offline
+                device._wake.set()  # noqa: SLF001 - the sender now has a link, or an error to print
+                if offline is None:
+                    print("shoal: Wi-Fi connected")  # noqa: T201
+            await asyncio.sleep(0.2)
     finally:
         station.active(False)
         if hasattr(station, "deinit"):  # otherwise the Pico W's radio stays powered in deep sleep
             station.deinit()
+
+
+async def _join(station: "Any", config: "dict[str, Any]") -> None:
+    options = {}
+    if _RP2 and config.get("wpa3"):  # an ESP32 negotiates WPA3 by itself
+        if not hasattr(station, "SEC_WPA2_WPA3"):
+            raise OSError("WPA3 needs MicroPython 1.25")
+        options["security"] = station.SEC_WPA2_WPA3
+    station.active(True)
+    station.disconnect()  # the ESP32 refuses `connect` while a previous attempt is in progress
+    await asyncio.sleep(0.1)
+    station.connect(config["ssid"], config.get("password"), **options)
+
+
+def _failure(status: int, waited_ms: int) -> str:
+    """Return why joining has failed, or "" if it may still succeed. The RP2's codes are the negative ones."""
+    if status in (-3, 202):
+        return "wrong password"
+    if status in (-2, 201):
+        return "network not found"
+    return "cannot join (status %d)" % status if waited_ms > 10_000 else ""

@@ -39,6 +39,7 @@ def run() -> None:
         if _BOARD:
             board.stop()
     if _BOARD:
+        supervisor.device.close(sleep_s)
         board.reset(sleep_s)
     else:
         time.sleep(sleep_s)
@@ -63,8 +64,10 @@ class Supervisor:
         asyncio.get_event_loop().set_exception_handler(lambda _, context: self.crash(context["exception"]))
         if _BOARD:
             self.spawn(board.feed())
+            device.connection.look_up = lambda host: board.look_up(device, host)
             if "wifi" in device.config:
-                self.spawn(board.keep_connected(device.config["wifi"]))
+                device.connection.offline = ""
+                self.spawn(board.keep_connected(device))
         update_first = self.state.pop("update_first", False)
         slots.report(self.state, device)
         # Update before loading the application, so that even one that hangs or exhausts memory can be replaced.
@@ -72,8 +75,8 @@ class Supervisor:
             await self.send()
             if await self.update(alone=True):
                 return 0
-        self.spawn(device.run())
         self.spawn(self.main())
+        self.spawn(device.run())
         sleep_s = await self.watch()
         for task in self.tasks:
             task.cancel()
@@ -93,7 +96,8 @@ class Supervisor:
 
     async def main(self) -> None:
         """Load and run the application."""
-        self.sleep_s = max(0, await __import__("app").main(self.device) or 0)
+        sleep_s = await __import__("app").main(self.device) or 0
+        self.sleep_s = min(max(0, sleep_s), 2_000_000)  # MicroPython rejects much longer sleeps
 
     def crash(self, error: BaseException) -> None:
         """Report the first error since boot, and schedule a restart.
@@ -147,7 +151,8 @@ class Supervisor:
                 elif self.restart_ms or now >= latest_ms:
                     slots.fail(state, "crashed" if self.restart_ms else "unconfirmed")
                     return 0
-            if await self.update(alone=False):
+            # No node has responded just now, so a download would only keep a sleeping device awake.
+            if not (sleep_s and device.error) and await self.update(alone=False):
                 return 0
             if state["report"]:
                 slots.report(state, device)  # the next iteration sends the report before sleeping
@@ -155,10 +160,20 @@ class Supervisor:
                 return sleep_s
 
     async def send(self) -> None:
-        """Send the logged events. Retries while Wi-Fi comes up, but only briefly, to spare the battery."""
+        """Send the logged events. Retries only while that fits into `send_within_s`, to spare the battery."""
         device = self.device
         deadline_ms = self.deadline("send_within_s", 15)
-        while not (await device.flush() or device.retry_s) and device.clock.now() < deadline_ms:  # noqa: ASYNC110
+        while True:
+            began_ms, failed = device.clock.now(), None
+            if device.lock.locked():  # the attempt that is in flight counts, so that no node is tried twice
+                await device.lock.acquire()
+                device.lock.release()
+                failed = device.error
+            if (not failed and await device.flush()) or device.retry_s:
+                return
+            # Expect another attempt to take as long as this one, after the pause.
+            if 2 * device.clock.now() - began_ms + 500 >= deadline_ms:
+                return
             await asyncio.sleep(0.5)
 
     async def update(self, *, alone: bool) -> bool:

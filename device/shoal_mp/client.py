@@ -32,7 +32,8 @@ class Client:
         self.error: str | None = None
         self._printed: dict[str, object] = {}
         self._reported: object = None  # the flash's state in the last `hello`
-        self.connection = Connection(config.get("ca"))
+        self.connection = Connection(config.get("ca"), config.get("timeout_s", 15))
+        self.connection.addresses.update(config.get("addresses", {}))
         self.lock = asyncio.Lock()
 
     async def attempt(self, work: "Callable[..., Awaitable[Any]]", *arguments: object) -> "Any":
@@ -40,24 +41,33 @@ class Client:
         config, connection = self.config, self.connection
         await self.lock.acquire()  # `async with` would compile to much more bytecode
         try:
+            if connection.offline is not None:
+                self.error = connection.offline or self.error
+                return None
             # Try in turn: the open connection, the last good URL, the configured URLs, multicast, broadcast.
+            # Name lookups come last, because they block a chip.
             places = [connection.url if connection.writer else "", config.get("last_url", "")]
             places += config.get("urls", [])
             known = len(places)
             discovery = config.get("discovery", {})
             if discovery is not False:
                 places += [discovery.get("group", "239.255.77.77"), "255.255.255.255"]
+            searched = len(places)
             self.retry_s = 0
             reason = "no node found"
             tried = [""]
             for index, place in enumerate(places):
                 url, connection.retry_s = place, 0
                 try:
-                    if index >= known:
-                        url = await probe(
-                            config["name"], bytes.fromhex(config["key"]), place, discovery, tried
-                        )
-                    if url in tried:
+                    if index < known:
+                        new = url not in tried
+                    elif index < searched:
+                        key = bytes.fromhex(config["key"])
+                        url = await probe(config["name"], key, place, discovery, tried, connection)
+                        new = bool(url)
+                    else:
+                        new = await connection.resolve(url)
+                    if not new:
                         continue
                     connection.url = url
                     result = await work(*arguments)
@@ -71,9 +81,13 @@ class Client:
                     # refusal, its node may be tried again.
                     if index or self.retry_s:
                         tried.append(url)
+                        if index < searched and "/" in url:
+                            places.append(url)
                 else:
                     self.error = None
                     self.save("last_url", url)
+                    if connection.addresses:
+                        self.save("addresses", connection.addresses.copy())
                     return result
             self.error = reason
             return None
@@ -171,7 +185,7 @@ class Client:
                 self.save("key", mac(key, b"rotate", bytes.fromhex(news["rotate"])).hex())
         return extra
 
-    def save(self, name: str, value: str) -> None:
+    def save(self, name: str, value: object) -> None:
         """Change a setting, first on flash and then in memory. If the write fails, the old value stays in use.
 
         That is safe even for a rotated key, since the node still accepts the old key.

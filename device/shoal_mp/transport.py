@@ -140,7 +140,7 @@ def _is_name(host: str) -> bool:
 
 
 async def probe(
-    name: str, key: bytes, address: str, config: "dict[str, Any]", tried: list[str], connection: "Any" = None
+    name: str, key: bytes, address: str, config: "dict[str, Any]", tried: list[str], connection: Connection
 ) -> str:
     """Send a discovery datagram, and return the URL of the first node that responds with a valid MAC.
 
@@ -164,7 +164,7 @@ async def probe(
                 continue
             if answer[:4] == b"EVR1" and authentic(key, signature, answer):
                 url = answer[4:-32].decode()
-                if (connection and connection.learn(_host(url), sender)) or url not in tried:
+                if connection.learn(_host(url), sender) or url not in tried:
                     return url
     finally:
         udp.close()

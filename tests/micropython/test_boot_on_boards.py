@@ -1,59 +1,68 @@
-"""The startup code that runs only on hardware: watchdog, Wi-Fi and deep sleep. No node is reachable here."""
-
-import json
-import subprocess
-import sys
+"""The watchdog and deep sleep, on the stand-ins for the chips. No node is reachable here."""
 
 import pytest
 
-from shoal_host.mp.deployment import MAIN
 from shoal_host.mp.logs import records
-from tests.support.fakes import fake_microcontroller
-from tests.support.fakes.scripted_device_node import configure
+from tests.support.fakes.fake_chip import install, start
+from tests.support.fixtures.micropython import needs_micropython
+
+pytestmark = needs_micropython
 
 
-def start(directory, chip, cause, statement="return 60", **settings):
-    """Boot a fake microcontroller, and return its final hardware state and all payloads in its log."""
-    configure(directory, wifi={"ssid": "home", "password": "secret"}, boot={"send_within_s": 0}, **settings)
-    (directory / "main.py").write_bytes(MAIN)
-    (directory / "a").mkdir()
-    (directory / "a" / "app.py").write_text(
-        f"import asyncio, signal\nasync def main(device): device.emit('sample', 1); {statement}"
-    )
-    output = subprocess.check_output(
-        [sys.executable, fake_microcontroller.__file__, chip, cause], cwd=directory
-    )
-    return json.loads(output.splitlines()[-1]), b"".join(
-        payload for _, payload in records(f"{directory}/log")
-    )
+def program(statement):
+    return f"import asyncio\nasync def main(device): device.emit('sample', 1); {statement}"
 
 
-def test_without_wifi_a_board_samples_and_sleeps_with_radio_and_watchdog_off(tmp_path):
-    board, log = start(tmp_path, "RP2040", "power", "await asyncio.sleep(0.15); return 86400")
-    assert board == {
-        "end": "Restart(4200000)",  # the longest sleep of an RP2
-        "fed": True,
-        "armed": False,
-        "powered": False,
-        "joining": "home",
-    }
-    assert b"sample" in log
-    assert b"device.crashed" not in log
+def logged(directory):
+    return b"".join(payload for _, payload in records(f"{directory}/log"))
+
+
+@pytest.mark.parametrize(
+    ("chip", "sleep_s", "surroundings"),
+    [
+        ("RP2040", 600, {}),
+        ("RP2040", 60, {"timer_never_stops": True}),
+        ("RP2350", 20 * 86_400, {}),  # longer than a light sleep, and than the period of the ticks
+        ("ESP32", 86_400, {}),
+    ],
+)
+def test_a_device_sleeps_as_long_as_it_asked_with_radio_and_watchdog_off(
+    tmp_path, chip, sleep_s, surroundings
+):
+    install(tmp_path, program(f"await asyncio.sleep(3); return {sleep_s}"), boot={"send_within_s": 0})
+    run = start(tmp_path, chip, limit_s=sleep_s + 100, **surroundings)
+    assert (run.asleep_ms, run.armed, run.radio) == (sleep_s * 1000, False, False)
+    assert run.awake_ms < 4000
+    assert b"sample" in logged(tmp_path)
+    assert b"device.crashed" not in logged(tmp_path)
 
 
 @pytest.mark.parametrize("chip", ["ESP32", "RP2350"])
 def test_ctrl_c_saves_the_events_and_stops_the_watchdog(tmp_path, chip):
-    board, log = start(tmp_path, chip, "power", "signal.raise_signal(signal.SIGINT)")
-    assert (board["end"], board["armed"]) == ("KeyboardInterrupt()", False)
-    assert b"sample" in log
+    install(tmp_path, program("await asyncio.sleep(1); raise KeyboardInterrupt"))
+    run = start(tmp_path, chip)
+    assert (run.how, run.armed) == ("prompt", False)
+    assert b"sample" in logged(tmp_path)
 
 
-@pytest.mark.parametrize(("chip", "cause"), [("RP2040", "watchdog"), ("RP2040", "reset")])
-def test_only_a_real_watchdog_reset_is_reported_as_a_crash(tmp_path, chip, cause):
-    _, log = start(tmp_path, chip, cause)
-    assert (b"device.crashed" in log) == (cause == "watchdog")
+@pytest.mark.parametrize("chip", ["ESP32", "RP2040"])
+def test_a_program_that_blocks_is_reset_and_reported(tmp_path, chip):
+    install(tmp_path, program("__import__('time').sleep(100)"))
+    run = start(tmp_path, chip)
+    assert run.how == "watchdog"
+    start(tmp_path, chip, limit_s=1, **run.state)
+    assert b"device.crashed" in logged(tmp_path)
+
+
+@pytest.mark.parametrize(("chip", "cause"), [("RP2040", "reset"), ("ESP32", "watchdog")])
+def test_a_reset_that_only_looks_like_the_watchdog_is_no_crash(tmp_path, chip, cause):
+    """The first silicon of the ESP32 reports the watchdog after each power cut (ESP-IDF issue 168)."""
+    install(tmp_path, program("pass"))
+    start(tmp_path, chip, limit_s=6, cause=cause)
+    assert b"sample" in logged(tmp_path)
+    assert b"device.crashed" not in logged(tmp_path)
 
 
 def test_an_error_before_the_application_starts_ends_in_a_reset(tmp_path):
-    board, _ = start(tmp_path, "RP2040", "power", log={"segments": 0})
-    assert board["end"] == "Restart('reset')"
+    install(tmp_path, program("pass"), log={"segments": 0})
+    assert start(tmp_path, "RP2040").how == "reset"

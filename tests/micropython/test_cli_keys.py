@@ -81,6 +81,22 @@ def test_provisioning_is_private_and_repeatable(url):
     assert is_accepted()
 
 
+def test_the_country_and_wpa3_reach_the_device_and_outlast_a_new_password():
+    mp("provision", "barn", "--wifi", "Farm", stdin="password\n")
+    wifi = read_json(FILE)["wifi"]
+    assert wifi == {"ssid": "Farm", "password": "password"}
+    edit_json(FILE, wifi=wifi | {"country": "Germany"})
+    assert "wifi.country" in mp("provision", "barn", code=2)
+    edit_json(FILE, wifi=wifi | {"country": "DE", "wpa3": True})
+    mp("provision", "barn", "--wifi", "Farm", stdin="another one\n")
+    deploy()
+    assert read_json("barn/dev.json")["wifi"] == wifi | {
+        "password": "another one",
+        "country": "DE",
+        "wpa3": True,
+    }
+
+
 def test_a_chosen_address_and_its_certificate_stay_until_they_are_cleared(url):
     Path("ca.pem").write_bytes(make_https_ca("home").certificate)
     mp("provision", "barn")

@@ -18,11 +18,15 @@ SETTINGS_FILE: Final = "dev.json"
 Key = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}$")]
 
 
-class Wifi(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class Wifi(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """The credentials of a Wi-Fi network. An open network has an empty password."""
 
     ssid: str
     password: str
+    country: Annotated[str, msgspec.Meta(pattern=r"^[A-Z]{2}\Z")] | None = None
+    """The country whose channels a Pico W may use."""
+    wpa3: bool = False
+    """Whether a Pico W offers WPA3 as well as WPA2."""
 
 
 class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -11,9 +11,9 @@ from tests.support.fixtures.micropython import command, environment
 WIFI = {"ssid": "Farm", "password": "the password"}
 
 
-def install(directory, program, **settings):
+def install(directory, program, wifi=WIFI, **settings):
     """Give `directory` the files of a device whose app.py is `program`. `settings` go into dev.json."""
-    configure(directory, **{"wifi": WIFI, **settings})
+    configure(directory, **settings, **({"wifi": wifi} if wifi else {}))
     (directory / "main.py").write_bytes(MAIN)
     (directory / "a").mkdir(exist_ok=True)
     (directory / "a" / "app.py").write_text(program)

@@ -309,7 +309,6 @@ def start():
         time=Overlay(
             time,
             ticks_ms=lambda: Time.ms & 0x3FFFFFFF,  # py/mpconfig.h: ticks have 30 bits on these chips
-            ticks_diff=lambda new, old: (new - old + (1 << 29)) % (1 << 30) - (1 << 29),
             time=lambda: (Time.rtc_ms + Time.ms) // 1000,
             time_ns=lambda: (Time.rtc_ms + Time.ms) * 1_000_000,
             sleep=lambda seconds: Time.pass_ms(int(seconds * 1000)),

@@ -93,6 +93,8 @@ def provision(
     with steps(quiet=True) as step:
         step(f"registering {name}")
         old = present_or_new_settings(target, mp_dir, name)
+        if wifi and old.wifi:  # no option sets `country` and `wpa3`, so they stay
+            wifi = replace(old.wifi, ssid=wifi.ssid, password=wifi.password)
         host = replace(
             old.host,
             streams=tuple(filter(None, streams or old.host.streams)),
