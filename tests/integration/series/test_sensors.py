@@ -113,6 +113,13 @@ async def test_following_the_links_finds_each_stream_once(
     assert found == wanted
 
 
+@pytest.mark.parametrize("span", ["", f"&from={at(-200)}", f"&from={at(-200)}&until={at(200)}"])
+async def test_a_pattern_explains_a_field_that_no_stream_has(node: HttpNode, span: str) -> None:
+    found = await get(node, f"series?stream_pattern=air-*&field=celsius{span}")
+    assert (found["series"], found["events_without_value"], found["numeric_fields"]) == ([], 46, ["c"])
+    assert "events_without_value" not in await get(node, f"series?stream_pattern=air-*&field=c{span}")
+
+
 async def test_a_brief_state_shows_in_a_long_interval(node: HttpNode) -> None:
     (pump,) = (await get(node, f"series?stream=pump&field=s&states=true&points=1&from={at(0)}"))["points"]
     assert (pump["min"], pump["max"], pump["last"], pump["count"]) == ("OFF", "ON", "OFF", 2)

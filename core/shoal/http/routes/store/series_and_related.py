@@ -232,23 +232,32 @@ async def _series_of_streams(call: Call, asked: SeriesRead, query: SeriesQuery, 
     span = await _shared_span(call, query, queries, scope, limit + 1)
     previous = asked.previous and query.since_us is not None
     found: list[SeriesPoints] = []
-    sampled = False
+    sampled, without_value = False, 0
+    suggested: tuple[str, ...] = ()
     for each in queries:
-        one = await _series(call, each._replace(**span._asdict()), scope, previous=previous)
+        one = await _series(call, each._replace(**span._asdict()) if span else each, scope, previous=previous)
         if one.points or one.previous:
             if len(found) == limit:
                 following = found[-1].stream_id or None
                 break
             found.append(msgspec.structs.replace(one, stream_id=each.stream_id))
         sampled |= one.sampled
-    interval_us = Intervals(span, query.points).length_us
-    return SeriesPoints(series=found, interval_us=interval_us, sampled=sampled, next=following)
+        without_value += one.events_without_value or 0
+        suggested = suggested or one.numeric_fields or ()
+    interval_us = Intervals(span, query.points).length_us if span else 1
+    page = SeriesPoints(series=found, interval_us=interval_us, sampled=sampled, next=following)
+    if found or not without_value:
+        return page
+    return msgspec.structs.replace(page, events_without_value=without_value, numeric_fields=suggested)
 
 
 async def _shared_span(
     call: Call, query: SeriesQuery, queries: list[SeriesQuery], scope: Scope, limit: int
-) -> Span:
-    """Return the requested range. A missing bound is taken from the first `limit` of `queries` that have values."""
+) -> Span | None:
+    """Return the requested range. A missing bound is taken from the first `limit` of `queries` that have values.
+
+    Returns None if a bound is missing and none has values.
+    """
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
         for start_us, summary in (
@@ -258,7 +267,7 @@ async def _shared_span(
             limit -= 1
         if not limit:
             break
-    return query.span(Span(min(times, default=0), max(times, default=0)))
+    return query.span(Span(min(times), max(times))) if len(times) >= 2 else None
 
 
 def _next_link(call: Call, after: str) -> str:
