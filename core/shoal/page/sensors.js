@@ -13,6 +13,9 @@ const UNITS = new Map(
 	Object.entries({ celsius: "°C", fahrenheit: "°F", percent: "%", hpa: "hPa", volts: "V", watts: "W", kwh: "kWh" }),
 );
 
+/** The unit that the name of a field ends with, if any. */
+export const unitOf = (field) => UNITS.get(keysOf(field).at(-1).toLowerCase().split(/[ _]/).at(-1));
+
 /** A definition for Chart for each field of a stream. */
 export function fieldCharts({ stream_id: stream, fields }) {
 	return fields.map((about) => {
@@ -21,7 +24,7 @@ export function fieldCharts({ stream_id: stream, fields }) {
 		const repeated = fields.some((other) => other.field === field && other.type !== type);
 		return {
 			title: repeated ? `${name} (${type})` : name,
-			unit: UNITS.get(name.toLowerCase().split(/[ _]/).at(-1)),
+			unit: unitOf(field),
 			lines: [{ query: { stream, type, field }, about }],
 		};
 	});

@@ -7,6 +7,7 @@ import { addToDashboard } from "../dashboard.js";
 import { day, timeOfDay } from "../format.js";
 import { field, form } from "../forms.js";
 import { RANGES, rangeLinks } from "../ranges.js";
+import { unitOf } from "../sensors.js";
 import { address, button, heading, hint, row, text } from "../widgets.js";
 import { askForAlarm } from "./alarms.js";
 
@@ -23,7 +24,7 @@ function list(json) {
 }
 
 export async function chartView(parameters, signal) {
-	const { stream, stream_pattern, type, field: name, min_field, max_field, unit } = parameters;
+	const { stream, stream_pattern, type, field: name, min_field, max_field, unit = name && unitOf(name) } = parameters;
 	const query = { stream, stream_pattern, type, field: name, min_field, max_field };
 	const lines = list(parameters.lines) ?? [{ query }];
 	if (!lines[0]?.query?.field) throw new Error("The address names no field. Open a chart from Now or from a stream.");
