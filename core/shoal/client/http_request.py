@@ -370,13 +370,13 @@ def _refused_certificate(url: str, error: Exception) -> Unreachable:
 
 def trusting(ca_file: Path) -> ssl.SSLContext:
     """Return a TLS context that trusts only the CAs in `ca_file`. Blocks. Raises ConfigError."""
-    import ssl
+    from shoal.system.tls import client_context
 
     try:
         text = read_text(ca_file.read_bytes())  # tolerates any encoding of comments between certificates
         if "-----BEGIN" not in text:  # with an empty `cadata`, Python would trust the system's CAs
             raise ValueError("it has no line that begins with -----BEGIN")
-        return ssl.create_default_context(cadata=text.encode("ascii", "replace").decode())
+        return client_context(cadata=text.encode("ascii", "replace").decode())
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         why = (
             error.strerror

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from shoal.config import NatsConfig
 from shoal.errors import ConfigError
+from shoal.system.tls import client_context
 
 
 class UserKey:
@@ -40,7 +41,7 @@ class UserKey:
 def tls_context(settings: NatsConfig) -> ssl.SSLContext:
     """Return a context that verifies the server's certificate and name. Raises ConfigError."""
     try:
-        context = ssl.create_default_context(cafile=settings.ca_file)
+        context = client_context(cafile=settings.ca_file)
     except OSError as error:
         raise ConfigError("nats.ca_file", f"{settings.ca_file} is no readable PEM file: {error}") from error
     if settings.cert_file is not None:

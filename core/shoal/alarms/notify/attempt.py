@@ -8,6 +8,7 @@ import time
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
+from shoal.system.tls import client_context
 
 TIMEOUT_S: Final = 10.0
 RESPONSE_BYTES: Final = 64 * 1024
@@ -96,6 +97,6 @@ def verifying_context() -> ssl.SSLContext:
 
 @lru_cache(maxsize=1)
 def _load(_version: object) -> ssl.SSLContext:
-    context = ssl.create_default_context()
+    context = client_context()
     context.sslsocket_class = _ClosingSocket
     return context

@@ -22,6 +22,7 @@ from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
 from shoal.model.event_copies import Received, encode_copies
 from shoal.types import JSON, Event
+from shoal.system.tls import client_context
 
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
 
@@ -68,7 +69,7 @@ class OtherShoal:
 
     def _tls(self) -> ssl.SSLContext:
         try:
-            return ssl.create_default_context(cafile=self._ca_file) if self._ca_file else verifying_context()
+            return client_context(cafile=self._ca_file) if self._ca_file else verifying_context()
         except OSError:
             raise WrongSetup("ca= must name a PEM certificate that every member can read") from None
 

@@ -1,0 +1,15 @@
+"""Creates TLS client contexts that accept the same certificates on every version of Python."""
+
+from __future__ import annotations
+
+import ssl
+from pathlib import Path
+
+
+def client_context(*, cafile: Path | str | None = None, cadata: str | None = None) -> ssl.SSLContext:
+    """Return a context that verifies servers with the given CAs, or else with the system's. Blocks. Raises OSError."""
+    context = ssl.create_default_context(cafile=cafile, cadata=cadata)
+    # Python 3.13 sets this flag, which refuses many private CAs, such as those from a plain `openssl req -x509`.
+    # An update of Python would then cut a node off from servers that it has always reached.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
