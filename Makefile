@@ -50,6 +50,10 @@ LOWEST_TESTS := \
 	$(addprefix tests/unit/,security server system test_telemetry.py host/test_cli.py host/commands/test_db.py) \
 	$(addprefix tests/integration/,http/test_connections.py peers/test_mdns.py)
 
+# An environment with the Python of the firmware image, and quick tests of the code that runs on a board.
+IMAGE_PYTHON := build/image-python
+IMAGE_PYTHON_TESTS := $(LOWEST_TESTS)
+
 ##@ Use
 
 .PHONY: run
@@ -137,6 +141,11 @@ mutants: $(DEV)  ## Break every rule of consensus on purpose: its test must fail
 .PHONY: lowest
 lowest: $(LOWEST)/.stamp  ## Quick tests of all code that uses dependencies, with the lowest versions that pyproject.toml allows.
 	$(LOWEST)/bin/pytest $(PARALLEL) -m 'not soak' $(LOWEST_TESTS) $(ARGS)
+
+.PHONY: image-python-test
+image-python-test: $(IMAGE_PYTHON)/.stamp native  ## Quick tests of the core under the firmware image's Python, from Debian 13; needs mmdebstrap and gcc.
+	cp $(VENV)/lib/python*/site-packages/shoal_native.abi3.so $(IMAGE_PYTHON)/lib/python*/site-packages
+	$(IMAGE_PYTHON)/bin/pytest $(PARALLEL) -m 'not soak' $(IMAGE_PYTHON_TESTS) $(ARGS)
 
 .PHONY: cover
 cover: $(DEV) native  ## Every test under branch coverage, processes they start included.
@@ -228,6 +237,13 @@ $(LOWEST)/.stamp: pyproject.toml constraints.txt tools/lowest.py
 	@rm -rf $(LOWEST) && $(PYTHON) -m venv $(LOWEST)
 	$(LOWEST)/bin/python -m tools.lowest > $(LOWEST)/constraints.txt
 	PIP_CONSTRAINT=$(LOWEST)/constraints.txt $(LOWEST)/bin/python -m pip install --quiet --only-binary :all: \
+		--editable '.[host,otel,speed]' blockbuster hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
+	@touch $@
+
+$(IMAGE_PYTHON)/.stamp: $(RUN) nerves-like-image/debian.toml tools/image_python.py
+	@echo "installing the firmware image's Python into $(IMAGE_PYTHON) ..."
+	@rm -rf $(IMAGE_PYTHON) && $(BIN)/python -m tools.image_python $(IMAGE_PYTHON)
+	$(BIN)/python -m pip --python $(IMAGE_PYTHON)/bin/python install --quiet --no-compile --only-binary :all: \
 		--editable '.[host,otel,speed]' blockbuster hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	@touch $@
 
