@@ -5,12 +5,14 @@ Booting is slow, so the tests share a board. The last test leaves the card unusa
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -67,6 +69,16 @@ def test_all_services_run_and_readings_are_recorded(board: EmulatedBoard, figure
     figure(
         f"idle memory (total less available): {(memory['MemTotal'] - memory['MemAvailable']) / 1e6:.0f} MB"
     )
+
+
+def test_the_node_runs_native_code(board: EmulatedBoard) -> None:
+    loaded = board.ssh(f"cat /proc/{board.status().services['store'].pid}/maps")
+    assert "/uvloop/" in loaded
+    with urlopen(Request(f"{board.url}/v1/info", headers={"Authorization": f"Bearer {board.token}"})) as response:
+        assert set(json.load(response)["acceleration"].values()) == {"native"}
+    with board.connect() as store:
+        store.streams.append("sums", ANY_VERSION, [NewEvent("measured", {"t": {"$sum": t}}) for t in (0.1, 0.2)])
+        assert store.aggregate("sums").state["t"] == 0.3
 
 
 def test_an_idle_board_writes_its_readings_and_little_else(board: EmulatedBoard, figure) -> None:

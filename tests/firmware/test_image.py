@@ -12,6 +12,7 @@ import pytest
 from shoal.firmware.blocks import CardFile
 from shoal_host.image.card_image import sha256_of
 from shoal_host.image.programs import run
+from shoal_host.image.sources import recipe
 from shoal_host.qemu.cards import copy_to_card
 from shoal_host.qemu.machine import bootloader_file
 from tests.support.fixtures.firmware import LAYOUT
@@ -30,9 +31,17 @@ def test_the_same_inputs_give_the_same_image(image: Path, tmp_path: Path, figure
 
 def test_the_sbom_lists_what_is_in_the_image_and_nothing_else(image: Path) -> None:
     names = {each["name"] for each in json.loads(image.with_suffix(".sbom.json").read_text())["components"]}
-    assert {"shoal", "aiohttp", "libc6", "rauc", "chrony", "u-boot-qemu"} <= names
+    assert {"shoal", "aiohttp", "libc6", "rauc", "chrony", "u-boot-qemu", "uvloop", "backports.zstd"} <= names
     assert any(name.startswith("linux-image-") for name in names)
     assert not {"perl", "systemd", "raspi-firmware"} & names
+
+
+def test_every_module_has_bytecode_for_the_python_of_the_image(image: Path) -> None:
+    files = set(run("unsquashfs", "-offset", LAYOUT.root("A").offset, "-ls", image).splitlines())
+    modules = [Path(file) for file in files if file.endswith(".py")]
+    tag = f"cpython-{recipe().python.replace('.', '')}"
+    assert len(modules) > 1000
+    assert [each for each in modules if f"{each.parent}/__pycache__/{each.stem}.{tag}.pyc" not in files] == []
 
 
 def test_damaged_truncated_and_foreign_images_are_reported(image: Path, tmp_path: Path) -> None:
@@ -53,7 +62,7 @@ def test_damaged_truncated_and_foreign_images_are_reported(image: Path, tmp_path
 def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_path: Path) -> None:
     shoal_command("image", "build", "--board", board, cwd=tmp_path)
     files = run("unsquashfs", "-offset", LAYOUT.root("A").offset, "-ls", tmp_path / f"build/{board}.img")
-    for name in ("/wpa_supplicant", "/brcmfmac.ko", "-sdio.bin", "/regulatory.db"):
+    for name in ("/wpa_supplicant", "/iw", "/brcmfmac.ko", "/brcmfmac-wcc.ko", "-sdio.bin", "/regulatory.db"):
         assert f"{name}\n" in files
 
 

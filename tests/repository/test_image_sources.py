@@ -17,7 +17,9 @@ ROOT = Path(__file__).parents[2]
 def test_an_image_has_all_that_shoald_needs_in_the_tested_versions() -> None:
     pins = (SOURCES / "requirements.txt").read_text().splitlines()[1:]
     assert set(pins) <= set((ROOT / "constraints.txt").read_text().splitlines())
-    waiting, needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"], set()
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = project["optional-dependencies"]
+    waiting, needed = project["dependencies"] + extras["speed"] + extras["zstd"], set()
     while waiting:
         each = Requirement(waiting.pop())
         if each.marker is None or each.marker.evaluate({"extra": "", "python_version": recipe().python}):

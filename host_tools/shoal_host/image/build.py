@@ -16,21 +16,22 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.firmware.release import Release, Selector
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.system.durable import locked
-from shoal_host.image.base_system import SITE_PACKAGES, compile_python, make_base_system
+from shoal_host.image.base_system import SITE_PACKAGES, make_base_system
 from shoal_host.image.cache import cached
 from shoal_host.image.card_image import assemble, make_fat
+from shoal_host.image.compilers import C_COMPILER, HOST_PYTHON, compile_extension, compile_python, unpack_host_python
 from shoal_host.image.downloads import install_wheels, unpack_debian
 from shoal_host.image.keys import KEYRING_FILE
 from shoal_host.image.programs import require, run
 from shoal_host.image.sbom import SBOM_FILE, make_sbom
-from shoal_host.image.sources import SOURCES, card_layout, recipe
+from shoal_host.image.sources import NATIVE_SOURCES, SOURCES, card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file, add_system_files
 from shoal_host.terminal.exits import USAGE, Failure
 
 _PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
 # The cached base system is rebuilt when one of _BASE_MODULES changes. It is also rebuilt when a file in SOURCES
 # changes, except for the files in _NOT_IN_BASE.
-_BASE_MODULES: Final = ("base_system", "generated", "initramfs", "sbom", "selection", "system_files")
+_BASE_MODULES: Final = ("base_system", "compilers", "generated", "initramfs", "sbom", "selection", "system_files")
 _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
 
@@ -53,7 +54,7 @@ def build_image(
 
     The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
     """
-    require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage", "openssl")
+    require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage", "openssl", C_COMPILER)
     if overlay is not None and (overlay / KEYRING_FILE).exists():
         raise Failure(
             f"remove {overlay / KEYRING_FILE}: use --keys to set the keys that an image trusts", USAGE
@@ -62,9 +63,11 @@ def build_image(
     cache = cache.resolve()
     with locked(cache), TemporaryDirectory(dir=cache, prefix="build-") as temporary:
         work = Path(temporary)
-        base = _base_system(release.board, cache, step, refresh=refresh)
+        step("getting Debian's packages (190 MB the first time)")
+        python = cached(cache, "python", recipe().suite, unpack_host_python, refresh=refresh) / HOST_PYTHON
+        base = _base_system(release.board, cache, python, step, refresh=refresh)
         step("adding shoal")
-        _make_root(base, release, overlay, work / "root")
+        _make_root(base, release, overlay, python, work / "root")
         add_file(work / "root", KEYRING_FILE, keyring.encode())
         step("compressing the root file system")
         _make_squashfs(work / "root", work / "root-a", release.built_s)
@@ -75,9 +78,8 @@ def build_image(
         shutil.copyfile(work / "root" / SBOM_FILE, output.with_suffix(".sbom.json"))
 
 
-def _base_system(board: str, cache: Path, step: Callable[[str], None], *, refresh: bool) -> Path:
+def _base_system(board: str, cache: Path, python: Path, step: Callable[[str], None], *, refresh: bool) -> Path:
     wanted, requirements = recipe(), SOURCES / "requirements.txt"
-    step("getting Debian's packages (130 MB the first time)")
     debian = cached(
         cache, "debian", (wanted.suite, wanted.packages), partial(unpack_debian, wanted), refresh=refresh
     )
@@ -91,12 +93,19 @@ def _base_system(board: str, cache: Path, step: Callable[[str], None], *, refres
     step("selecting the kernel, programs and libraries")
     sources = sorted(path for path in SOURCES.iterdir() if path.is_file() and path.name not in _NOT_IN_BASE)
     sources += [Path(__file__).with_name(f"{name}.py") for name in _BASE_MODULES]
+    sources += sorted(NATIVE_SOURCES.glob("*.[ch]"))
     versions = sorted(listing.name for listing in (debian / "packages").iterdir())
     inputs = (versions, [file.read_bytes() for file in sources])
-    return cached(cache, board, inputs, partial(make_base_system, wanted.boards[board], debian, wheels))
+
+    def make(output: Path) -> None:
+        make_base_system(wanted.boards[board], debian, wheels, output)
+        compile_extension(debian / "tree", output / "root" / SITE_PACKAGES)
+        compile_python(python, output / "root", output / "root/usr/lib")
+
+    return cached(cache, board, inputs, make)
 
 
-def _make_root(base: Path, release: Release, overlay: Path | None, root: Path) -> None:
+def _make_root(base: Path, release: Release, overlay: Path | None, python: Path, root: Path) -> None:
     shutil.copytree(base / "root", root, symlinks=True, copy_function=os.link)
     for package in _PACKAGES:
         add_directory(root, Path(str(files(package))), f"{SITE_PACKAGES}/{package}")
@@ -107,7 +116,7 @@ def _make_root(base: Path, release: Release, overlay: Path | None, root: Path) -
     if overlay is not None:
         add_directory(root, overlay)
         modules += [root / path.relative_to(overlay) for path in sorted(overlay.rglob("*.py"))]
-    compile_python(root, *modules)
+    compile_python(python, root, *modules)
 
 
 def _make_squashfs(root: Path, output: Path, time_s: int) -> None:

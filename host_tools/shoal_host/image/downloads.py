@@ -1,10 +1,12 @@
-"""Downloads and unpacks Debian's packages and Python's wheels for arm64. None of their code is run."""
+"""Downloads and unpacks Debian's packages and Python's wheels. None of their installation scripts is run."""
 
 from __future__ import annotations
 
+import lzma
 import shlex
 import shutil
 import sys
+from collections.abc import Iterable
 from pathlib import Path
 
 from shoal_host.image.programs import run
@@ -21,16 +23,25 @@ def unpack_debian(recipe: Recipe, directory: Path) -> None:
         f'{{ dpkg-deb --show --showformat={shlex.quote(_PACKAGE_FIELDS)} "$deb" && '
         'dpkg-deb --fsys-tarfile "$deb" | tar --list; } >"$1/../packages/${deb##*/}" || exit; done'
     )
+    tree = directory / "tree"
+    unpack_packages(recipe.suite, recipe.packages, tree, "--architectures=arm64", f"--extract-hook={describe}")
+    # The image's file systems are compressed as a whole, and a board unpacks their formats much faster than XZ.
+    for module in list(tree.glob("usr/lib/modules/**/*.ko.xz")):
+        module.with_suffix("").write_bytes(lzma.decompress(module.read_bytes()))
+        module.unlink()
+    run("depmod", "--basedir", tree, kernel_version(tree))
+
+
+def unpack_packages(suite: str, packages: Iterable[str], tree: Path, *options: str) -> None:
+    """Unpack Debian packages and their dependencies into `tree`. `options` are for mmdebstrap. Raises Failure."""
     run(
         "mmdebstrap",
-        *("--mode=chrootless", "--variant=extract", "--architectures=arm64"),
+        *("--mode=chrootless", "--variant=extract"),
         "--skip=check/chrootless",  # that check guards against package scripts, and none are run
         "--components=main,non-free-firmware",
-        f"--include={','.join(recipe.packages)}",
-        f"--extract-hook={describe}",
-        *(recipe.suite, directory / "tree"),
+        f"--include={','.join(packages)}",
+        *(*options, suite, tree),
     )
-    run("depmod", "--basedir", directory / "tree", kernel_version(directory / "tree"))
 
 
 def kernel_version(tree: Path) -> str:
@@ -40,8 +51,9 @@ def kernel_version(tree: Path) -> str:
 
 def install_wheels(requirements: Path, python: str, directory: Path, *options: str) -> None:
     """Install arm64 wheels for the Python version `python` into `directory`. Raises Failure."""
-    # Accept manylinux wheels up to glibc 2.36, the version in the image's Debian release.
-    platforms = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, 37))]
+    # Accept manylinux wheels up to the board's glibc: 2.36 in Debian 12, which has Python 3.11, and 2.41 in Debian 13.
+    glibc_minor = 36 if python == "3.11" else 41
+    platforms = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, glibc_minor + 1))]
     run(
         sys.executable,
         *("-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:"),

@@ -12,6 +12,7 @@ from typing import Final
 from shoal_host.terminal.exits import USAGE, Failure
 
 DEBIAN_PACKAGES: Final = {
+    "aarch64-linux-gnu-gcc": "gcc-aarch64-linux-gnu",
     "depmod": "kmod",
     "genimage": "genimage",
     "mcopy": "mtools",
@@ -20,7 +21,6 @@ DEBIAN_PACKAGES: Final = {
     "mksquashfs": "squashfs-tools",
     "mmdebstrap": "mmdebstrap",
     "modprobe": "kmod",
-    "qemu-aarch64": "qemu-user",
     "qemu-system-aarch64": "qemu-system-arm",
     "unsquashfs": "squashfs-tools",
 }

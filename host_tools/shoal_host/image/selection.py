@@ -16,7 +16,7 @@ from shoal_host.image.downloads import kernel_version
 from shoal_host.image.programs import run
 from shoal_host.terminal.exits import Failure
 
-_LIBRARY_DIRECTORIES: Final = ("lib/aarch64-linux-gnu", "usr/lib/aarch64-linux-gnu")
+_LIBRARIES: Final = "usr/lib/aarch64-linux-gnu"
 
 
 def matching(tree: Path, patterns: Iterable[str]) -> Iterator[Path]:
@@ -34,6 +34,10 @@ def matching(tree: Path, patterns: Iterable[str]) -> Iterator[Path]:
 
 def copy_files(tree: Path, files: Iterable[Path], leave_out: tuple[str, ...], root: Path) -> None:
     """Copy `files` from `tree` to `root`, along with the symlink targets and shared libraries that they need."""
+    for name in ("bin", "lib", "sbin"):  # as in Debian, these directories are links into /usr
+        (root / "usr" / name).mkdir(parents=True, exist_ok=True)
+        if not (root / name).is_symlink():
+            (root / name).symlink_to(f"usr/{name}")
     waiting = [path for path in files if not any(fnmatch(str(path), pattern) for pattern in leave_out)]
     while waiting:
         path = waiting.pop()
@@ -69,9 +73,8 @@ def _needed_libraries(path: Path) -> list[str]:
 
 
 def _library(tree: Path, name: str) -> Path:
-    for directory in _LIBRARY_DIRECTORIES:
-        if os.path.lexists(path := tree / directory / name):
-            return path
+    if os.path.lexists(path := tree / _LIBRARIES / name):
+        return path
     raise Failure(
         f"Debian's packages have no library {name}: add its package to nerves-like-image/debian.toml"
     )

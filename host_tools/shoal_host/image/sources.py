@@ -12,6 +12,7 @@ from shoal.firmware.layout import Layout, parse_layout
 
 _IN_WHEEL: Final = Path(__file__).with_name("files")
 SOURCES: Final = _IN_WHEEL if _IN_WHEEL.is_dir() else Path(__file__).parents[3] / "nerves-like-image"
+NATIVE_SOURCES: Final = _IN_WHEEL / "native" if _IN_WHEEL.is_dir() else SOURCES.parent / "core/native"
 
 
 class BoardModel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -1,0 +1,84 @@
+"""A card that release b6116b1 built and provisioned takes today's release over the air, and goes back."""
+
+from __future__ import annotations
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from shoal import ANY_VERSION, NewEvent
+from shoal.firmware.blocks import CardFile
+from tests.support.fixtures.firmware import LAYOUT
+from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
+from tests.support.released.build import NoHistory, build, environ_of
+
+# Debian 13 has moved the name of this time zone to a separate package.
+SETTINGS = """
+cluster = "barn"
+time_zone = "Asia/Calcutta"
+ssh_keys = ["ssh-key.pub"]
+reading_interval_s = 60
+
+[[board]]
+node_id = "barn"
+hosts = ["127.0.0.1"]
+shoald.advertise = "127.0.0.1:{port}"
+shoald.discovery.methods = ["static"]
+"""
+
+
+@pytest.fixture
+def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> EmulatedBoard:
+    """A cluster of one board with HTTPS, as `shoal flash` of the release makes it."""
+    try:
+        old = {"env": environ_of(build("b6116b1")), "cwd": tmp_path}
+    except NoHistory as error:
+        pytest.skip(str(error))
+    shoal_command("image", "build", "--board", "qemu-virt-arm64", "--version", "0", "--output", "0.img", **old)
+    made = EmulatedBoard(tmp_path / "0.img", tmp_path)
+    (tmp_path / "barn.toml").write_text(SETTINGS.format(port=made.ports[4589]))
+    flashed = shoal_command("flash", "0.img", made.card, "--provision", "barn.toml", "--yes", "--json", **old)
+    variables = json.loads(flashed)["environment"]
+    monkeypatch.setenv("SHOAL_CA_FILE", variables["SHOAL_CA_FILE"])
+    made.url = made.url.replace("http:", "https:")
+    made.token = Path(variables["SHOAL_TOKEN_FILE"]).read_text().strip()
+    return made
+
+
+def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
+    board: EmulatedBoard, image: Path, tmp_path: Path, figure
+) -> None:
+    def bootloader() -> bytes:
+        partition = LAYOUT.partitions["bootloader"]
+        return CardFile(board.card).read(partition.offset, partition.size)
+
+    def visit() -> tuple[str, list[str], str]:
+        """Append the version of Python. Return it, the versions that are stored, and what must never change."""
+        python, unchanged = board.ssh("python3 -V; date +%z; sha256sum /data/keys/*").split("\n", 1)
+        python = python.rpartition(".")[0]
+        with board.connect() as store:
+            store.streams.append("visits", ANY_VERSION, [NewEvent("visited", {"python": python})])
+            return python, [event.data["python"] for event in store.streams.read("visits")], unchanged
+
+    flashed = bootloader()
+    board.power_on()
+    with board.machine:
+        shoal_command("image", "bundle", image, "--output", tmp_path / "1.raucb")
+        board.expect("READY")
+        until(lambda: board.status().store_ready)
+        old, _, unchanged = visit()
+        assert old == "Python 3.11"
+        assert unchanged.startswith("+0530")
+        assert "/data/keys/key.pem" in unchanged
+
+        started_s = time.monotonic()
+        board.shoal("ota", "push", tmp_path / "1.raucb")
+        figure(f"update from release b6116b1, until it is confirmed: {time.monotonic() - started_s:.0f} s")
+        new = "Python 3.13"
+        assert visit() == (new, [old, new], unchanged)
+
+        board.shoal("ota", "rollback")
+        assert visit() == (old, [old, new, old], unchanged)
+    assert bootloader() == flashed
