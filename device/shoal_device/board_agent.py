@@ -21,6 +21,7 @@ from shoal.http.protocol.connections import Connections
 from shoal.system.heap import limit_heap
 from shoal_device.agent import parse_interval, record, report
 from shoal_device.api import DeviceApi, system_status
+from shoal_device.broker_input import BrokerInput
 from shoal_device.mdns import MdnsResponder, interfaces
 from shoal_device.monitor import Settings
 from shoal_device.paths import STORE_USER, BoardPaths
@@ -41,6 +42,7 @@ class BoardAgent:
         self._api = DeviceApi(paths, updates)
         self._repair = RepairPort(paths, self._api.handle, report)
         self._mdns = MdnsResponder(settings.node, report)
+        self._broker_input = BrokerInput(paths, os.environ)
         self._level = ""
 
     async def run(self, listener: socket.socket) -> None:
@@ -57,6 +59,7 @@ class BoardAgent:
             jobs.create_task(self._repeat("read the board's health", self._report_health, 10))
             if "SHOAL_URL" in os.environ:
                 jobs.create_task(self._repeat("record readings", self._record, 30))
+                jobs.create_task(self._repeat("define the MQTT input", self._define_broker_input, 5))
         server.close()
         await asyncio.gather(connections.drain(2), self._repair.close(), self._mdns.update(set()))
 
@@ -78,6 +81,10 @@ class BoardAgent:
         await record(
             os.environ["SHOAL_URL"], "main", self._settings, PsutilBoard(self._paths.data), self._stop
         )
+
+    async def _define_broker_input(self) -> None:
+        if (await system_status(self._paths)).store_ready:
+            await self._broker_input.ensure()
 
     async def _update_repair_port(self) -> None:
         await self._repair.update(await system_status(self._paths), time.monotonic())

@@ -7,7 +7,8 @@ from typing import Final
 
 STORE_USER: Final = 100
 APP_USER: Final = 101
-"""`STORE_USER` and `APP_USER` are user ids from the image's /etc/passwd. Each is also the id of the user's group."""
+BROKER_USER: Final = 103
+"""These are user ids from the image's /etc/passwd. Each is also the id of the user's group."""
 
 
 class BoardPaths:
@@ -31,12 +32,15 @@ class BoardPaths:
         """A link to the directory of the user's program. When its target changes, the program is restarted."""
         self.app_data = self.data / "app-data"
         self.app_uploads = self.data / "app-uploads"
+        self.broker_data = self.data / "broker"
 
         self.run = root / "run/shoal"
         self.status = self.run / "status.json"
         self.store_config = self.run / "shoald.toml"
         self.notify_socket = self.run / "notify"
         self.agent_socket = self.run / "agent"
+        self.broker_problem = self.run / "broker-problem"
+        """The agent writes here why the store has refused the input for the board's MQTT broker."""
         self.reboot_request = self.run / "reboot"
         """Creating this file makes init reboot the board, with the file's content as the reboot argument."""
 

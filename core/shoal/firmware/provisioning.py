@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -19,6 +19,10 @@ ConfigToken = Annotated[str, Meta(pattern=r"^[A-Za-z0-9:][A-Za-z0-9_.:/+-]{0,252
 """A name or an address that is safe in configuration files and on command lines."""
 SettingName = Annotated[str, Meta(pattern=r"^[a-z0-9_]+(\.[a-z0-9_]+)?\Z")]
 
+MQTT_USER: Final = "shoal"
+MQTT_PORT: Final = 1883
+
+# Do not add names: a release that does not know a name refuses the whole `Credentials` record.
 KeyFile = Literal[
     "ca.pem",
     "cert.pem",
@@ -52,7 +56,7 @@ class Provisioning(msgspec.Struct, frozen=True):
     """The content of the `provisioning` block, which stays on the card permanently.
 
     The field `shoald` holds the store's settings by dotted name, such as `http.tls`. `watchdog_s` is how long the store
-    may hang before the board is reset.
+    may hang before the board is reset. With `mqtt_password`, the board runs an MQTT broker.
     """
 
     node_id: HostName
@@ -64,6 +68,7 @@ class Provisioning(msgspec.Struct, frozen=True):
     watchdog_s: Annotated[int, Meta(ge=10, le=3600)] = 120
     reading_interval_s: Annotated[float, Meta(ge=0.1, le=86_400)] = 1.0
     shoald: dict[SettingName, bool | int | str | list[str]] = {}
+    mqtt_password: Annotated[str, Meta(min_length=1)] | None = None
 
 
 class Credentials(msgspec.Struct, frozen=True):
@@ -74,6 +79,16 @@ class Credentials(msgspec.Struct, frozen=True):
 
     files: dict[KeyFile, str] = {}
     tokens: tuple[Token, ...] = ()
+
+
+def broker_host(provisioning: Provisioning) -> str:
+    """Return the host of the board's MQTT broker. It is not localhost, because another board may run the input."""
+    return provisioning.static.address.partition("/")[0] if provisioning.static else provisioning.node_id
+
+
+def broker_input_name(provisioning: Provisioning) -> str:
+    """Return the name of the input for the board's MQTT broker, cut to the length that such a name may have."""
+    return f"mqtt-{provisioning.node_id}"[:64]
 
 
 def store_settings(

@@ -56,6 +56,8 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
     if file.time_zone != "UTC" and file.time_zone not in (
         zones := zoneinfo.available_timezones() - {"localtime"}
     ):
+        if not zones:  # Windows has no time zone database
+            raise ConfigError("time_zone", "this computer has no list of time zones: run `pip install tzdata`")
         advice = suggestion(file.time_zone, zones, "write a name such as Europe/Berlin")
         raise ConfigError("time_zone", f"{file.time_zone!r} is not known, {advice}")
     for key, hosts in (("hosts", board.hosts), ("ntp_servers", file.ntp_servers)):
@@ -70,6 +72,7 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
         tuple(key for entry in file.ssh_keys for key in _ssh_keys(entry, base)),
         None if file.wifi is None else _wifi(file.wifi),
         _static(file, board),
+        mqtt_password=_mqtt_password(file.mqtt_password if board.mqtt_password is None else board.mqtt_password),
         **{name: value for name, value in numbers.items() if value is not None},
     )
 
@@ -158,6 +161,15 @@ def _wifi(wifi: WifiTable) -> Wifi:
     # Derive the pre-shared key from the passphrase, as WPA2 specifies.
     key = hashlib.pbkdf2_hmac("sha1", wifi.password.encode(), wifi.ssid.encode(), 4096, 32)
     return Wifi(wifi.ssid, wifi.country.upper(), key.hex())
+
+
+def _mqtt_password(password: str | None) -> str | None:
+    if password is not None and not re.fullmatch(r"[!-~][ -~]{6,62}[!-~]", password):
+        raise ConfigError(
+            "mqtt_password",
+            "write 8 to 64 ASCII characters with no space at either end, or remove the line to run no MQTT broker",
+        )
+    return password
 
 
 def _static(file: SettingsFile, board: BoardTable) -> StaticAddress | None:

@@ -7,6 +7,9 @@ from collections.abc import Sequence
 
 import click
 
+from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, broker_host, broker_input_name
+from shoal.firmware.release import Release
+from shoal.model.machine.feature_levels import CONNECTORS
 from shoal_host.cards.cluster_keys import ClusterKeys
 from shoal_host.cards.provisioner import BoardRecords
 from shoal_host.terminal.exits import one_line
@@ -21,6 +24,17 @@ def client_variables(keys: ClusterKeys, board: BoardRecords) -> dict[str, str]:
     }
 
 
+def warn_of_ignored_settings(release: Release, boards: Sequence[BoardRecords]) -> None:
+    """Warn if the firmware `release` is too old for a setting, because the board would ignore it silently."""
+    if release.feature_level < CONNECTORS and any(board.provisioning.mqtt_password for board in boards):
+        note(
+            one_line(
+                f"warning: version {release.version} has no MQTT broker. A board that still runs it ignores "
+                "mqtt_password until you update the board with `shoal ota`."
+            )
+        )
+
+
 def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
     """Print advice on stderr, and an `export` line for the shell on stdout."""
     for board in boards:
@@ -33,6 +47,11 @@ def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
             note(
                 f"{name} starts the new cluster {keys.cluster_id} "
                 + ("alone." if expected == 1 else f"once {expected} boards are running.")
+            )
+        if board.provisioning.mqtt_password:
+            note(
+                f"{name} is an MQTT broker at {broker_host(board.provisioning)}:{MQTT_PORT}, for the user {MQTT_USER}. "
+                f"Messages go to the streams {broker_input_name(board.provisioning)}/TOPIC."
             )
     note(one_line(f"Keep {keys.directory} secret, and back it up. To use the board once it runs:"))
     click.echo(

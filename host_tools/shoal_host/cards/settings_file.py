@@ -36,6 +36,7 @@ class BoardTable(msgspec.Struct, frozen=True):
     tls_dir: str | None = None
     https_dir: str | None = None
     shoald: dict[str, Any] = {}
+    mqtt_password: str | None = None
 
 
 class SettingsFile(msgspec.Struct, frozen=True):
@@ -54,6 +55,7 @@ class SettingsFile(msgspec.Struct, frozen=True):
     wifi: WifiTable | None = None
     board: tuple[BoardTable, ...] = ()
     shoald: dict[str, Any] = {}
+    mqtt_password: str | None = None
 
 
 _TOP: Final = "above the first table"

@@ -11,7 +11,7 @@ from shoal.firmware.blocks import Card, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning
 from shoal_host.arguments.options import json_option
 from shoal_host.cards.contents import has_booted, partition_tables
-from shoal_host.cards.next_steps import client_variables, print_next_steps
+from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_ignored_settings
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.cards.settings_file import SettingsFile, read_settings
 from shoal_host.cards.targets import examine, open_target
@@ -60,12 +60,13 @@ def provision(
     if disk is None:  # check that the file is an image before `open_target` changes its permissions
         read_manifest(card_layout(), card)
     with open_target(card, disk) as target:
-        read_manifest(card_layout(), card)
+        manifest = read_manifest(card_layout(), card)
         partition_tables(card_layout(), target, card)
         records = _records(provisioner, target, node_id, has_file=file is not None)
         for offset, content in records.pieces().items():
             write_verified(target, {offset: content})
     provisioner.written(records)
+    warn_of_ignored_settings(manifest.release, [records])
     if as_json:
         print_json(
             {
@@ -94,6 +95,8 @@ def _records(provisioner: Provisioner, card: Card, node_id: str | None, *, has_f
             )
         if not has_file and (previous.wifi or previous.static):
             raise Failure("the board would lose its network settings: pass its provisioning file", USAGE)
+        if not has_file and previous.mqtt_password:
+            raise Failure("the board would lose its MQTT broker: pass its provisioning file", USAGE)
         node_id = previous.node_id
     if node_id is None:
         raise Failure("the settings on this card are damaged: give the board's name with --node-id", DAMAGED)

@@ -1,0 +1,93 @@
+"""Defines the input that stores the messages of the board's own MQTT broker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+from urllib.parse import quote
+
+import shoal
+from shoal.base.wildcard import compile_wildcard
+from shoal.connectors.definitions import InputDefinition
+from shoal.connectors.views import InputList
+from shoal.errors import NotFound, ShoalError, Unavailable
+from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, Provisioning, broker_host, broker_input_name
+from shoal.system.durable import write_durably
+from shoal_device.init.settings import saved_provisioning
+from shoal_device.paths import BoardPaths
+
+if TYPE_CHECKING:
+    from shoal.client.remote import RemoteStore
+
+KEPT_BYTES: Final = 100_000_000
+"""The default retention limit for each topic, so that a camera or a busy sensor does not fill the card."""
+
+
+class BrokerInput:
+    """Makes the input agree with the board's settings. `environ` has the variables for connecting to the store."""
+
+    def __init__(self, paths: BoardPaths, environ: Mapping[str, str]) -> None:
+        self._paths = paths
+        self._environ = environ
+        self._applied_file = paths.system / "broker-url"
+        self._done = False
+
+    async def ensure(self) -> None:
+        """Create, update or remove the input, unless an earlier call has. Raises ShoalError, OSError, ValueError.
+
+        Below feature level 3 the store refuses inputs. Only the operator raises the level, because that ends the way
+        back to the previous release.
+        """
+        if self._done:
+            return
+        settings, applied = await asyncio.to_thread(self._read)
+        if settings is not None and (settings.mqtt_password is not None or applied):
+            try:
+                await self._apply(settings, applied)
+            except Unavailable:
+                raise  # this is normal while a cluster starts, and the health report covers a lasting outage
+            except ShoalError as error:
+                problem = f"The messages of the MQTT broker are not stored: {error}."
+                await asyncio.to_thread(write_durably, self._paths.broker_problem, problem.encode())
+                raise
+        await asyncio.to_thread(self._paths.broker_problem.unlink, missing_ok=True)
+        self._done = True
+
+    def _read(self) -> tuple[Provisioning | None, str]:
+        """Return the settings, and the URL that was last given to the input."""
+        file = self._applied_file
+        return saved_provisioning(self._paths), file.read_text() if file.exists() else ""
+
+    async def _apply(self, settings: Provisioning, applied: str) -> None:
+        name, env = broker_input_name(settings), self._environ
+        async with shoal.connect(
+            env["SHOAL_URL"], token=env.get("SHOAL_TOKEN"), ca_file=env.get("SHOAL_CA_FILE")
+        ) as store:
+            if settings.mqtt_password is None:
+                with suppress(NotFound):
+                    await store.inputs.remove(name)
+                await asyncio.to_thread(self._applied_file.unlink)
+                return
+            url = f"mqtt://{MQTT_USER}:{quote(settings.mqtt_password, safe='')}@{broker_host(settings)}:{MQTT_PORT}"
+            await _define(store, name, url, url_changed=url != applied)
+        if url != applied:
+            await asyncio.to_thread(write_durably, self._applied_file, url.encode())
+
+
+async def _define(store: RemoteStore, name: str, url: str, *, url_changed: bool) -> None:
+    """Create the input if it is missing. An existing input keeps the options that the operator gave it."""
+    listed = await store.inputs.list()
+    assert isinstance(listed, InputList)  # noqa: S101 - for the type checker
+    found = next((each for each in listed.inputs if each.name == name), None)
+    if found is None:
+        # A second policy would overrule a more generous one of the operator.
+        streams = f"{name}/*"
+        patterns = [policy.pattern for policy in await store.retention.list()]
+        if not any(each.startswith(f"{name}/") or compile_wildcard(each)(streams) for each in patterns):
+            await store.retention.set(streams, max_bytes=KEPT_BYTES)
+        await store.inputs.set(name, InputDefinition(url, ("#",)))
+    elif url_changed:
+        options = {field: getattr(found, field) for field in InputDefinition.__struct_fields__}
+        await store.inputs.set(name, InputDefinition(**options | {"url": url}))
