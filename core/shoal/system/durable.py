@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -12,6 +11,13 @@ from pathlib import Path
 from typing import Final
 
 from shoal.system.ownership import UNSUPPORTED, give_to_owner, make_directories
+
+try:
+    import fcntl
+except ImportError:  # `shoal flash` and `shoal provision` also run on Windows
+    HAS_FCNTL = False
+else:
+    HAS_FCNTL = True
 
 _CANNOT_SYNC: Final = UNSUPPORTED | {errno.ENOENT, errno.EBADF, errno.ENOTTY}
 """The errno values of network shares that cannot sync a directory. I/O errors and ENOSPC are excluded."""
@@ -35,6 +41,9 @@ def allowing_shares() -> Iterator[None]:
 def locked(directory: Path) -> Iterator[None]:
     """Hold an exclusive advisory lock for a directory, which is created if necessary. Raises OSError."""
     make_directories(directory)
+    if not HAS_FCNTL:
+        yield from _holding_lock_file(directory / "lock")
+        return
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
@@ -45,12 +54,24 @@ def locked(directory: Path) -> Iterator[None]:
         os.close(descriptor)
 
 
+def _holding_lock_file(file: Path) -> Iterator[None]:
+    try:
+        file.touch(exist_ok=False)
+    except FileExistsError:
+        advice = "another command holds this lock. Wait for it, or remove the file if none is running"
+        raise OSError(errno.EBUSY, advice, str(file)) from None
+    try:
+        yield
+    finally:
+        file.unlink()
+
+
 def write_durably(path: Path, content: bytes, *, mode: int = 0o600) -> None:
     """Replace `path` atomically, and sync the file and its directory. Raises OSError."""
     make_directories(path.parent)
     partial = path.with_name(f"{path.name}.new")
     partial.unlink(missing_ok=True)  # left over from an interrupted attempt
-    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+    descriptor = os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         give_to_owner(descriptor, path.parent)
         file.write(content)
@@ -68,6 +89,8 @@ def move_durably(source: Path, target: Path) -> None:
 
 def sync_directory(path: Path) -> None:
     """Make the entries of a directory durable. Raises OSError."""
+    if not hasattr(os, "O_DIRECTORY"):  # Windows cannot open a directory
+        return
     try:
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:

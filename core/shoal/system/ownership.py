@@ -18,6 +18,11 @@ UNSUPPORTED: Final = frozenset({errno.EPERM, errno.EACCES, errno.EINVAL, errno.E
 """The errno values that FAT and network shares return for a call that they do not support."""
 
 
+def is_root() -> bool:
+    """Return whether this process runs as root. Windows has no user ids."""
+    return hasattr(os, "geteuid") and os.geteuid() == 0
+
+
 @contextmanager
 def if_supported() -> Iterator[None]:
     """Ignore the errors raised if the file system or container does not allow changing owners or permissions."""
@@ -34,7 +39,7 @@ def give_to_owner(descriptor: int, directory: Path) -> None:
     If `directory` belongs to root and to a non-root group, a service presumably accesses it through that group. The
     group then gets the same permissions on the new file as on `directory`.
     """
-    if os.geteuid() != 0:
+    if not is_root():
         return
     parent = directory.stat()
     if parent.st_uid == parent.st_gid == 0:
@@ -53,6 +58,8 @@ def make_directories(path: Path, mode: int = 0o700) -> None:
         return
     make_directories(path.parent, 0o777)
     path.mkdir(mode=mode, exist_ok=True)
+    if not is_root():
+        return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
         give_to_owner(descriptor, path.parent)
@@ -65,7 +72,7 @@ def prepare_file(path: Path) -> None:
 
     Call this before a library creates the file, which would then belong to root.
     """
-    if os.geteuid() != 0:
+    if not is_root():
         return
     with suppress(FileExistsError):
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)

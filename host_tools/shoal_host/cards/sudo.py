@@ -5,13 +5,13 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from shoal.system.ownership import if_supported
+from shoal.system.ownership import if_supported, is_root
 
 
 def give_to_caller(path: Path) -> None:
     """Under sudo, make the user who ran sudo the owner of `path`. Raises OSError."""
     user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
-    if os.geteuid() == 0 and user.isdecimal() and group.isdecimal():
+    if is_root() and user.isdecimal() and group.isdecimal():
         with if_supported():
             os.chown(path, int(user), int(group), follow_symlinks=False)
 
@@ -20,5 +20,5 @@ def expand_home(name: str) -> Path:
     """Expand a leading `~/` to the user's home directory. Under sudo, that user is the one who ran sudo."""
     if not name.startswith("~/"):
         return Path(name)
-    user = os.environ.get("SUDO_USER", "") if os.geteuid() == 0 else ""
+    user = os.environ.get("SUDO_USER", "") if is_root() else ""
     return Path(f"~{user}").expanduser() / name[2:]

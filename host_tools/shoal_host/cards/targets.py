@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-import fcntl
+import io
 import mmap
 import os
 import sys
@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from shoal.system.durable import HAS_FCNTL
 from shoal_host.cards.disks import Disk, backing_files, find_disk
 from shoal_host.cards.sudo import give_to_caller
 from shoal_host.terminal.atomic_file import make_private
@@ -21,30 +22,44 @@ class OpenTarget:
     """Implements `Target` on a file descriptor. Buffers come from mmap, because O_DIRECT needs aligned memory."""
 
     def __init__(self, descriptor: int) -> None:
-        self._descriptor = descriptor
+        self._file = io.FileIO(descriptor, "r+", closefd=False)
 
     def size(self) -> int:
-        return os.lseek(self._descriptor, 0, os.SEEK_END)
+        return self._file.seek(0, os.SEEK_END)
 
     def read(self, offset: int, size: int) -> bytes:
+        self._file.seek(offset)
         with mmap.mmap(-1, size) as buffer:
-            return buffer[: os.preadv(self._descriptor, [buffer], offset)]
+            return buffer[: self._file.readinto(buffer)]
 
     def write(self, offset: int, content: bytes) -> None:
+        self._file.seek(offset)
         with mmap.mmap(-1, len(content)) as buffer:
             buffer.write(content)
-            if os.pwrite(self._descriptor, buffer, offset) != len(content):
+            if self._file.write(buffer) != len(content):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def sync(self) -> None:
-        os.fsync(self._descriptor)
+        os.fsync(self._file)
         # Image files are opened without O_DIRECT, so drop their cached pages to make the next read reach the disk.
-        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+        if hasattr(os, "posix_fadvise"):  # macOS and Windows lack it
+            os.posix_fadvise(self._file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def require_linux(root: Path) -> None:
+    """Raise Failure on a system without Linux's /sys, because nothing else tells shoal whether a disk is in use."""
+    if not (root / "sys/block").is_dir():
+        raise Failure(
+            "shoal can write disks only on Linux: name an image file such as card.img instead, and write that file "
+            "to the card with Raspberry Pi Imager",
+            USAGE,
+        )
 
 
 def examine(path: Path, root: Path = Path("/")) -> Disk | None:
     """Return the disk at `path`, or None for an image file. Raises OSError, or Failure if writing is unsafe."""
     if path.is_block_device():
+        require_linux(root)
         disk = find_disk(root, path.stat().st_rdev)
         if disk.refusal is not None:
             raise Failure(f"{path} {disk.refusal}", USAGE)
@@ -52,6 +67,7 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
     real = path.resolve()
     among_devices = real.is_relative_to(root / "dev") and not real.is_relative_to(root / "dev/shm")
     if among_devices or (path.exists() and not path.is_file()):
+        require_linux(root)
         raise Failure(f"there is no disk at {path}: `shoal flash` lists what can be written", USAGE)
     if str(real) in backing_files(root):
         raise Failure(f"{path} is used by a loop device: detach the loop device with `losetup -d`", USAGE)
@@ -84,7 +100,7 @@ def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -
 
 def _open(path: Path, flags: int) -> int:
     try:
-        return os.open(path, os.O_RDWR | flags, 0o600)
+        return os.open(path, os.O_RDWR | getattr(os, "O_BINARY", 0) | flags, 0o600)
     except PermissionError as error:
         raise Failure(
             f"you may not write to {path}: begin the command with `sudo {sys.argv[0]}`", USAGE
@@ -97,6 +113,10 @@ def _open(path: Path, flags: int) -> int:
 
 def _lock(path: Path, descriptor: int) -> None:
     """Lock an image file. QEMU holds the same kind of lock on the cards of running boards."""
+    if not HAS_FCNTL:
+        return
+    import fcntl
+
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError as error:

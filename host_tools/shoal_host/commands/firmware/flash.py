@@ -14,12 +14,13 @@ import click
 from shoal_host.arguments.options import json_option
 from shoal_host.cards.contents import Pieces, image_pieces
 from shoal_host.cards.disks import Disk, writable_disks
-from shoal_host.cards.next_steps import client_variables, print_next_steps
+from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_ignored_settings
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.cards.settings_file import read_settings
-from shoal_host.cards.targets import examine, open_target
+from shoal_host.cards.targets import examine, open_target, require_linux
 from shoal_host.cards.writing import check_size, write_card
 from shoal_host.commands.security.ca_options import ca_dir_option
+from shoal_host.image.card_image import read_manifest
 from shoal_host.image.sources import card_layout
 from shoal_host.terminal.exits import USAGE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
@@ -97,6 +98,7 @@ def flash(
         return
     provisioner = Provisioner(read_settings(file), file.parent, ca_dir)
     boards, cards = provisioner.new_cards(provisioner.select(node_ids, len(paths))), []
+    warn_of_ignored_settings(read_manifest(card_layout(), image).release, boards)
     for done, (path, board) in enumerate(zip(paths, boards, strict=True)):
         try:
             if path in paths[:done]:
@@ -126,6 +128,7 @@ def flash(
 
 
 def _list_disks(*, as_json: bool) -> None:
+    require_linux(Path("/"))
     disks = writable_disks(Path("/"))
     if as_json:
         print_json({"disks": [disk._asdict() for disk in disks]})
