@@ -44,6 +44,8 @@ def mistakes(scratch: Path) -> Iterator[str]:
             symbol = kconfig.syms.get(f"BR2_PACKAGE_{package.name.upper().replace('-', '_')}")
             if symbol is None or symbol.str_value != "y":
                 yield f"{config.name} does not build {package.name}"
+        if kconfig.syms["BR2_PACKAGE_PYTHON3_PY_PYC"].str_value != "y":
+            yield f"{config.name} leaves out Python's source files, which the node serves to microcontrollers"
         named = re.findall(r'_SHOAL_PATH\)/([^ "]+)', config.read_text())
         yield from (f"{name} is missing" for name in named if not (tree / name).exists())
     yield from kconfig.warnings

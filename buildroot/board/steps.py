@@ -48,7 +48,11 @@ PI_MODULES: Final = (
 
 def post_build(root: Path, release: Release, keyring: str) -> None:
     """Add init and its configuration to Buildroot's root file system."""
-    add_system_files(root, release, MODULES if release.board == QEMU else (*MODULES, *PI_MODULES))
+    listed = root / "etc/modules"  # from the user's overlay, or from an earlier run of this step
+    lines = listed.read_text().splitlines() if listed.exists() else []
+    own = [name for line in lines for name in line.partition("#")[0].split()]
+    modules = MODULES if release.board == QEMU else (*MODULES, *PI_MODULES)
+    add_system_files(root, release, dict.fromkeys((*modules, *own)))
     add_file(root, KEYRING_FILE, keyring.encode())
     sys.stdout.write(f"The image trusts {describe_keyring(keyring)}. FIRMWARE_KEYS names other keys.\n")
 
@@ -104,8 +108,10 @@ def _add_tryboot(images: Path, bootloader: Path, boot: Path, board: str) -> None
     for file in device_trees:
         shutil.copy(file, boot)
     add_directory(boot, images / "rpi-firmware/overlays", "overlays")
-    for slot in SLOTS:
-        name = f"slot-{slot.lower()}.txt"
+    # Firmware that does not know the filter applies either no section or all of them. It must then start slot A, where
+    # a new card has its system. So slot A has the default file name, and its section comes last.
+    for slot in reversed(SLOTS):
+        name = "cmdline.txt" if slot == "A" else "slot-b.txt"
         (boot / name).write_text(
             f"console=tty1 console=serial0,115200 {_slot_arguments('/dev/mmcblk0p', slot)}\n"
         )

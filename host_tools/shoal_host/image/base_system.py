@@ -5,23 +5,33 @@ from __future__ import annotations
 import gzip
 import json
 import os
+import re
 import shutil
-import sys
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final
 
-from shoal.firmware.environment import encode_environment
+from shoal_host.image.device_tree import decode_tree, encode_tree
 from shoal_host.image.downloads import kernel_version
-from shoal_host.image.generated import boot_script, initramfs_script, kernel_script
+from shoal_host.image.generated import boot_script, initramfs_script, kernel_script, pi_kernel_script
 from shoal_host.image.initramfs import make_initramfs
+from shoal_host.image.pi_hardware import adapt_for_linux, number_card_first
 from shoal_host.image.programs import run
 from shoal_host.image.sbom import debian_components, python_components
 from shoal_host.image.selection import copy_files, matching, module_files
 from shoal_host.image.sources import SOURCES, BoardModel, card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file
+from shoal_host.terminal.exits import Failure
 
 SITE_PACKAGES: Final = "usr/lib/python3/dist-packages"
-_U_BOOT_ENVIRONMENT_BYTES: Final = 0x4000
+_UNATTENDED: Final = {
+    "bootcmd": "setenv devtype mmc; setenv devnum 0; load mmc 0:1 ${scriptaddr} boot.scr && source ${scriptaddr}; reset",
+    # A sensor on the serial pins may send any byte. Some would end the countdown, and Ctrl-C would end a script.
+    "bootdelay": "-2",
+    "stdin": "nulldev",
+}
+# `preboot` scans USB, where some devices crash U-Boot. The others serve ways of booting that a card does not use.
+_NOT_NEEDED: Final = ("preboot", "boot_targets", "dhcpuboot", "usb_ignorelist")
 
 
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:
@@ -39,24 +49,17 @@ def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path
     for command in ("bin/sh", "bin/false", "bin/mount", "bin/umount", "sbin/modprobe", "usr/bin/env"):
         (root / command).symlink_to("/bin/busybox")
     add_directory(root, wheels, SITE_PACKAGES)
-    compile_python(root, root / "usr/lib")
 
 
-def compile_python(root: Path, *paths: Path) -> None:
-    """Precompile the modules under `paths`, since a board's read-only root cannot cache bytecode. Raises Failure."""
-    python: tuple[str, ...] = (sys.executable,)
-    if not sys.version.startswith(f"{recipe().python}."):  # bytecode depends on the Python version
-        python = ("qemu-aarch64", "-L", str(root), str(root / "usr/bin/python3"))
-    options = ("-q", "-f", "--invalidation-mode=unchecked-hash", "-s", root, "-p", "/")
-    run(
-        *python,
-        "-B",
-        "-m",
-        "compileall",
-        *options,
-        *paths,
-        env={"PYTHONHASHSEED": "0", "PYTHONPYCACHEPREFIX": ""},
-    )
+def make_boot(board: BoardModel, base: Path, interfaces: Collection[str], directory: Path) -> Path:
+    """Fill `directory` with a slot's boot files from the base system `base`, and return it. Raises Failure."""
+    shutil.copytree(base / "boot", directory)
+    trees = {file.name: decode_tree(file.read_bytes()) for file in sorted(base.glob("bootloader/*.dtb"))}
+    for name, tree in trees.items():
+        adapt_for_linux(tree, interfaces)
+        add_file(directory, name, encode_tree(tree))
+    compile_script(pi_kernel_script(board, trees) if trees else kernel_script(board), directory / "kernel.scr")
+    return directory
 
 
 def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
@@ -67,19 +70,27 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
         shutil.copy(file, directory)
     if board.bootloader_files:
         shutil.copy(SOURCES / "config.txt", directory)
-        add_file(directory, "uboot.env", _unattended_environment((directory / "u-boot.bin").read_bytes()))
+        add_file(directory, "u-boot.bin", unattended_u_boot((directory / "u-boot.bin").read_bytes()))
+    for file in directory.glob("*.dtb"):
+        device_tree = decode_tree(file.read_bytes())
+        number_card_first(device_tree)
+        file.write_bytes(encode_tree(device_tree))
     compile_script(boot_script(card_layout(), board), directory / "boot.scr")
     return files
 
 
-def _unattended_environment(u_boot: bytes) -> bytes:
-    """Return U-Boot's built-in environment, changed so that serial input cannot interrupt the boot.
+def unattended_u_boot(u_boot: bytes) -> bytes:
+    """Return a U-Boot that only runs the card's boot script, reads no input and leaves USB alone. Raises Failure.
 
-    A sensor that is attached to the serial port could otherwise send such input.
+    The built-in environment is replaced, because U-Boot silently uses that one whenever it cannot read `uboot.env`.
     """
-    built_in = u_boot[u_boot.index(b"bootcmd=run ") :].partition(b"\0\0")[0].decode()
-    variables = dict(entry.split("=", 1) for entry in built_in.split("\0"))
-    return encode_environment(variables | {"bootdelay": "-2"}, _U_BOOT_ENVIRONMENT_BYTES)
+    found = re.search(rb"bootcmd=[^\0]+\0bootdelay=(?:[^\0]+\0)+", u_boot)
+    if found is not None and b"\0nulldev\0" in u_boot:
+        variables = dict(entry.split("=", 1) for entry in found[0][:-1].decode().split("\0")) | _UNATTENDED
+        entries = "".join(f"{name}={value}\0" for name, value in variables.items() if name not in _NOT_NEEDED)
+        if len(entries) <= len(found[0]):
+            return u_boot.replace(found[0], entries.encode().ljust(len(found[0]), b"\0"))
+    raise Failure("Debian's U-Boot has changed, so its environment cannot be replaced: use a newer release of shoal")
 
 
 def _kernel(board: BoardModel, tree: Path, directory: Path) -> None:
@@ -88,7 +99,6 @@ def _kernel(board: BoardModel, tree: Path, directory: Path) -> None:
     modules = module_files(tree, (*board.boot_modules, "squashfs"))
     script = initramfs_script(card_layout(), board)
     add_file(directory, "initrd.gz", make_initramfs(script, tree / "bin/busybox", modules))
-    compile_script(kernel_script(board), directory / "kernel.scr")
 
 
 def _root(board: BoardModel, tree: Path, root: Path) -> list[Path]:

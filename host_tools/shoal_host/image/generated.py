@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
-from shoal.firmware.layout import ERASE_BLOCK, EXTENDED_PARTITION, SECTOR, SLOTS, Layout, Partition
+from shoal.firmware.layout import ERASE_BLOCK, EXTENDED_PARTITION, MIB, SECTOR, SLOTS, Layout, Partition
 from shoal.firmware.release import Release
+from shoal_host.image.device_tree import DeviceTree
+from shoal_host.image.pi_hardware import FROM_FIRMWARE, watchdog_address
 from shoal_host.image.sources import SOURCES, BoardModel
 
 FILLED_PARTITIONS: Final = ("bootloader", "boot-a", "root-a")
@@ -59,6 +62,30 @@ def boot_script(layout: Layout, board: BoardModel) -> str:
 def kernel_script(board: BoardModel) -> str:
     """Return the source of the U-Boot script that starts the kernel of a slot."""
     return _fill("kernel.cmd.in", ARGUMENTS=board.kernel_arguments)
+
+
+def pi_kernel_script(board: BoardModel, trees: Mapping[str, DeviceTree]) -> str:
+    """Return the same for a Raspberry Pi. `trees` maps file names to the slot's device trees, one for each model."""
+    first_name, first = next(iter(trees.items()))
+    nodes = dict(first.root.enabled())
+    arguments = board.kernel_arguments
+    if first.path("uart1") not in nodes:
+        arguments = re.sub(r" console=ttyS\S+", "", arguments)
+    return _fill(
+        "kernel-pi.cmd.in",
+        ARGUMENTS=arguments,
+        FIRST_TREE=first_name,
+        CHOOSE_TREE="\n".join(
+            f'if test "${{shoal_model}}" = "{tree.root.strings("compatible")[0]}"; then setenv shoal_file {name}; fi'
+            for name, tree in trees.items()
+        ),
+        TREE_ADDRESS=hex(board.scratch_address + 31 * MIB),
+        COPY_PROPERTIES="\n".join(
+            f"    setenv shoal_property {path} {name}; run shoal_copy" for path, name in FROM_FIRMWARE if path in nodes
+        ),
+        WATCHDOG_CONTROL=hex(watchdog_address(first) + 0x1C),
+        WATCHDOG_TIME=hex(watchdog_address(first) + 0x24),
+    )
 
 
 def initramfs_script(layout: Layout, board: BoardModel) -> str:

@@ -19,6 +19,7 @@ from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
 from shoal_host.image.certificates import describe_keyring, is_development
 from shoal_host.image.deltas import remember_version
 from shoal_host.image.keys import development_keys, read_certificates
+from shoal_host.image.pi_hardware import INTERFACES
 from shoal_host.image.sources import card_layout, recipe
 from shoal_host.terminal.exits import DAMAGED, DENIED, Failure, one_line
 from shoal_host.terminal.output import note, print_json
@@ -47,7 +48,9 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
     return value
 
 
-@image.command(epilog="\b\nExamples:\n  shoal image build --board rpi4")
+@image.command(
+    epilog="\b\nExamples:\n  shoal image build --board rpi4\n  shoal image build --board rpi4 --enable 1-wire --enable ds3231"
+)
 @click.option("--board", type=click.Choice(list(recipe().boards)), required=True, help="The kind of board.")
 @click.option(
     "--version",
@@ -66,6 +69,12 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
     help="Files to add to the root file system. Everybody on the board can read them.",
 )
 @click.option(
+    "--enable",
+    type=click.Choice(list(INTERFACES)),
+    multiple=True,
+    help="An interface of a Raspberry Pi's pin header to turn on; can be repeated. Updates need it too.",
+)
+@click.option(
     "--refresh", is_flag=True, help="Download Debian's packages again, to get their security updates."
 )
 @_keys_option
@@ -76,6 +85,7 @@ def build(
     version: str,
     output: Path | None,
     overlay: Path | None,
+    enable: tuple[str, ...],
     refresh: bool,
     keys: Path | None,
     as_json: bool,
@@ -95,6 +105,8 @@ def build(
         raise click.BadParameter(
             "pass a regular file; to write a card, use `shoal flash`", param_hint="--output"
         )
+    if enable and board.startswith("qemu"):
+        raise click.BadParameter("the emulated board has no pin header; choose a Raspberry Pi", param_hint="--enable")
     with steps(quiet=as_json) as step:
         build_image(
             new_release(board, version),
@@ -103,6 +115,7 @@ def build(
             cache=default_cache(),
             step=step,
             overlay=overlay,
+            interfaces=enable,
             refresh=refresh,
         )
         remember_version(output)

@@ -1,0 +1,130 @@
+"""Adapts Debian's device trees for the Raspberry Pi, and turns on the interfaces of the pin header."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from fnmatch import fnmatch
+from typing import Final
+
+from shoal_host.image.device_tree import DeviceTree, Value
+
+FROM_FIRMWARE: Final = (
+    # Newer revisions of the Pi 4's chip address memory differently. With the wrong ranges, the card and USB fail.
+    ("/emmc2bus", "dma-ranges"),
+    ("/scb/pcie@7d500000", "dma-ranges"),
+    ("/scb/ethernet@7d580000/mdio@e14/ethernet-phy@1", "reg"),
+    ("/system", "linux,revision"),  # GPIO libraries identify the board by this number
+    ("/chosen", "kaslr-seed"),
+)
+"""The properties that the Pi's firmware sets at boot. U-Boot itself adds the memory size and the MAC address."""
+
+# The image has no drivers for graphics, sound, cameras and Bluetooth. The console on HDMI needs none.
+_UNUSED: Final = (
+    *("*-hdmi", "*-hdmi[01]", "*-hvs", "*-pixelvalve?", "*-txp", "*-v3d", "*-vc[45]", "*-vec"),
+    *("*-pwm", "*-vchiq", "i2c-mux-pinctrl", "*-bt"),
+)
+# The values of `brcm,function` and `brcm,pull`, and the flags of a GPIO, from Linux's device tree bindings.
+_INPUT, _OUTPUT, _ALT0, _ALT5 = 0, 1, 4, 2
+_NO_PULL, _PULL_UP = 0, 2
+_ACTIVE_LOW, _OPEN_DRAIN = 1, 6
+
+
+def number_card_first(tree: DeviceTree) -> None:
+    """Make the SD card device 0. Otherwise the Wi-Fi chip's controller gets that number on a Pi 4."""
+    card = tree.path("emmc2" if _is_pi_4(tree) else "sdhost")
+    tree.root.add("aliases", {"mmc0": card, "mmc1": tree.path("sdhci")})
+
+
+def adapt_for_linux(tree: DeviceTree, interfaces: Collection[str]) -> None:
+    """Turn off what the image has no driver for, and turn on `interfaces`, which are keys of INTERFACES."""
+    unused = (*_UNUSED, "brcm,bcm2835-usb", "usb-nop-xceiv") if _is_pi_4(tree) else _UNUSED  # its USB-C port
+    for _, node in list(tree.root.enabled()):
+        if any(fnmatch(name, pattern) for name in node.strings("compatible") for pattern in unused):
+            node.update({"status": "disabled"})
+    # The slot's script overwrites these two values in place. See FROM_FIRMWARE.
+    tree.root.add("system", {"linux,revision": 0})
+    tree.root.add("chosen", {"kaslr-seed": (0, 0)})
+    for name, enable in INTERFACES.items():
+        if name in interfaces or name == "i2c":  # earlier releases had I2C without an option
+            enable(tree)
+
+
+def watchdog_address(tree: DeviceTree) -> int:
+    """Return the address at which the CPU sees the registers of the watchdog."""
+    ranges = tree.root.at("soc").cells("ranges")
+    on_bus, on_cpu = ranges[0], ranges[tree.root.cells("#address-cells")[0]]
+    return tree.node("pm").cells("reg")[0] - on_bus + on_cpu
+
+
+def _is_pi_4(tree: DeviceTree) -> bool:
+    return "brcm,bcm2711" in tree.root.strings("compatible")
+
+
+def _i2c(tree: DeviceTree) -> None:
+    # Without aliases, the buses of the Pi 4's HDMI sockets take the numbers 0 and 1.
+    tree.root.add("aliases", {"i2c0": tree.path("i2c0"), "i2c1": tree.path("i2c1")})
+    tree.node("i2c1").update({"status": "okay"})
+
+
+def _spi(tree: DeviceTree) -> None:
+    gpio, spi = tree.phandle("gpio"), tree.node("spi")
+    pins = _pins(tree, "spi", {7: _OUTPUT, 8: _OUTPUT, 9: _ALT0, 10: _ALT0, 11: _ALT0}, pulled_up=(7, 8))
+    spi.update({"status": "okay", "cs-gpios": (gpio, 8, _ACTIVE_LOW, gpio, 7, _ACTIVE_LOW), **pins})
+    for select in (0, 1):
+        # Linux refuses the name "spidev" here, so the node names a chip that the spidev driver accepts.
+        chip: dict[str, Value] = {"compatible": "rohm,dh2228fv", "spi-max-frequency": 125_000_000}
+        spi.add(f"spidev@{select}", {**chip, "reg": select})
+    tree.root.add("aliases", {"spi0": tree.path("spi")})
+
+
+def _one_wire(tree: DeviceTree) -> None:
+    pins = _pins(tree, "onewire", {4: _INPUT}, pulled_up=(4,))
+    line = (tree.phandle("gpio"), 4, _OPEN_DRAIN)
+    tree.root.add("onewire", {"compatible": "w1-gpio", "gpios": line, **pins})
+
+
+def _serial(tree: DeviceTree) -> None:
+    """Move the full UART from Bluetooth to the header. The mini UART, which is the console there, has no parity."""
+    uart = tree.node("uart0")
+    # Pins 30 to 33 lead to the Bluetooth chip. They must be released, or the UART would have two inputs.
+    functions = {14: _ALT0, 15: _ALT0} | dict.fromkeys(range(30, 34), _INPUT)
+    # On some boards this node also routes a clock to the wireless chip, which has to stay.
+    clock = [group for group in uart.cells("pinctrl-0") if group == tree.phandle("gpclk2_gpio43")]
+    uart.update(_pins(tree, "serial", functions, *clock, pulled_up=(15,)))
+    uart.properties.pop("uart-has-rtscts", None)
+    tree.node("uart1").update({"status": "disabled"})
+    del tree.root.at("chosen").properties["stdout-path"]
+
+
+def _pwm(tree: DeviceTree) -> None:
+    tree.node("pwm").update({"status": "okay", **_pins(tree, "pwm", {18: _ALT5, 19: _ALT5})})
+
+
+def _ds3231(tree: DeviceTree) -> None:
+    tree.node("i2c1").add("rtc@68", {"compatible": "maxim,ds3231", "reg": 0x68})
+
+
+def _pins(
+    tree: DeviceTree, name: str, functions: Mapping[int, int], *other_groups: int, pulled_up: Collection[int] = ()
+) -> dict[str, Value]:
+    """Add a group of pins with these functions, and return the properties by which a device selects it."""
+    phandle = 0x10000 + min(functions)  # far above the numbers in Debian's trees, and unique for each group
+    group: dict[str, Value] = {
+        "phandle": phandle,
+        "brcm,pins": tuple(functions),
+        "brcm,function": tuple(functions.values()),
+        "brcm,pull": tuple(_PULL_UP if pin in pulled_up else _NO_PULL for pin in functions),
+    }
+    tree.node("gpio").add(f"header-{name}", group)
+    return {"pinctrl-names": "default", "pinctrl-0": (phandle, *other_groups)}
+
+
+INTERFACES: Final[Mapping[str, Callable[[DeviceTree], None]]] = {
+    "i2c": _i2c,
+    "spi": _spi,
+    "1-wire": _one_wire,
+    "serial": _serial,
+    "pwm": _pwm,
+    "ds3231": _ds3231,
+}
+"""The choices of `shoal image build --enable`. No two of them share a pin."""
