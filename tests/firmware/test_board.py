@@ -29,7 +29,7 @@ from tests.support.processes.emulated_board import EmulatedBoard, until
 
 @pytest.fixture(scope="module")
 def board(image: Path, tmp_path_factory: pytest.TempPathFactory, figure) -> Iterator[EmulatedBoard]:
-    made = EmulatedBoard(image, tmp_path_factory.mktemp("board"), watchdog_s=20, time_zone="Asia/Tokyo")
+    made = EmulatedBoard(image, tmp_path_factory.mktemp("board"), watchdog_s=20, time_zone="Asia/Tokyo", mqtt_password="correct horse")
     started_s = time.monotonic()
     made.power_on()
     try:
@@ -87,6 +87,16 @@ def test_an_idle_board_writes_its_readings_and_little_else(board: EmulatedBoard,
     hourly_mb = (after - before) * 512 * 120 / 1e6
     figure(f"written in an idle hour, from 30 s with a reading a second: {hourly_mb:.0f} MB")
     assert 0 < hourly_mb < 200
+
+
+def test_a_message_to_the_boards_broker_becomes_an_event(board: EmulatedBoard) -> None:
+    # The message is retained, so the input gets it even if it has not connected yet.
+    auth = "{'username': 'shoal', 'password': 'correct horse'}"
+    publish = f"single('tele/plug/SENSOR', '42', qos=1, retain=True, hostname='127.0.0.1', auth={auth})"
+    board.ssh(f'python3 -c "from paho.mqtt.publish import single; {publish}"')
+    with board.connect() as store:
+        until(lambda: store.streams.get_version("mqtt-barn/tele/plug/SENSOR") >= 0)
+        assert store.streams.read("mqtt-barn/tele/plug/SENSOR")[0].data == {"value": 42}
 
 
 def test_the_example_program_runs_as_its_own_user(board: EmulatedBoard) -> None:

@@ -7,9 +7,11 @@ import time
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from shoal import ANY_VERSION, NewEvent
-from shoal.firmware.blocks import CardFile
+from shoal.firmware.blocks import CardFile, encode_record, read_record
+from shoal.firmware.provisioning import Provisioning
 from tests.support.fixtures.firmware import LAYOUT
 from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
 from tests.support.released.build import NoHistory, build, environ_of
@@ -40,6 +42,10 @@ def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> EmulatedBoard:
     made = EmulatedBoard(tmp_path / "0.img", tmp_path)
     (tmp_path / "barn.toml").write_text(SETTINGS.format(port=made.ports[4589]))
     flashed = shoal_command("flash", "0.img", made.card, "--provision", "barn.toml", "--yes", "--json", **old)
+    # The release ignores this setting, and today's firmware starts a broker for it.
+    card, block = CardFile(made.card), LAYOUT.blocks["provisioning"]
+    settings = replace(read_record(card, block, Provisioning), mqtt_password="correct horse")
+    card.write(block.offset, encode_record(settings, block))
     variables = json.loads(flashed)["environment"]
     monkeypatch.setenv("SHOAL_CA_FILE", variables["SHOAL_CA_FILE"])
     made.url = made.url.replace("http:", "https:")
@@ -78,6 +84,7 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
         figure(f"update from release b6116b1, until it is confirmed: {time.monotonic() - started_s:.0f} s")
         new = "Python 3.13"
         assert visit() == (new, [old, new], unchanged)
+        assert board.status().services["broker"].pid
 
         board.shoal("ota", "rollback")
         assert visit() == (old, [old, new, old], unchanged)
