@@ -68,14 +68,17 @@ def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_pat
 
 @pytest.mark.soak
 def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: Path) -> None:
-    shoal_command("image", "build", "--board", "rpi3", cwd=tmp_path)
+    enabled = ("--enable=spi", "--enable=1-wire", "--enable=pwm")
+    shoal_command("image", "build", "--board", "rpi3", *enabled, cwd=tmp_path)
     board = EmulatedBoard(tmp_path / "build/rpi3.img", tmp_path)
     # QEMU does not run the Raspberry Pi's firmware, so U-Boot and the device tree are passed in. UART 1 is the console.
     u_boot, tree = (bootloader_file(board.card, name) for name in ("u-boot.bin", "bcm2837-rpi-3-b.dtb"))
-    # QEMU's watchdog has no timer, so starting it resets the board at once. Hide the watchdog in the device tree.
-    (tmp_path / tree).write_bytes(
-        (tmp_path / tree).read_bytes().replace(b"brcm,bcm2835-pm", b"none,bcm2835-pm")
-    )
+    # QEMU's watchdog has no timer, so starting it resets the board at once. Hide the watchdog in the slot's tree.
+    slot, name = f"{board.card}@@{LAYOUT.boot('A').offset}", "::bcm2837-rpi-3-b.dtb"
+    changed, unchecked = tmp_path / "slot.dtb", {"MTOOLS_SKIP_CHECK": "1"}
+    run("mcopy", "-i", slot, name, changed, env=unchecked)
+    changed.write_bytes(changed.read_bytes().replace(b"brcm,bcm2835-pm", b"none,bcm2835-pm"))
+    run("mcopy", "-o", "-i", slot, changed, name, env=unchecked)
     card = f"if=sd,format=raw,file={board.card.name}"
     board.power_on(
         ["-machine", "raspi3b", "-kernel", u_boot, "-dtb", tree, "-drive", card, "-serial", "null"]

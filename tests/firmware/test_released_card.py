@@ -79,12 +79,16 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
         assert unchanged.startswith("+0530")
         assert "/data/keys/key.pem" in unchanged
 
+        (tmp_path / "program").mkdir()
+        (tmp_path / "program/main.py").write_text("import signal\nsignal.pause()\n")
+        board.shoal("app", "push", tmp_path / "program", "--watch", 1)
+
         started_s = time.monotonic()
         board.shoal("ota", "push", tmp_path / "1.raucb")
         figure(f"update from release b6116b1, until it is confirmed: {time.monotonic() - started_s:.0f} s")
         new = "Python 3.13"
         assert visit() == (new, [old, new], unchanged)
-        assert board.status().services["broker"].pid
+        assert all(board.status().services[name].pid for name in ("app", "broker"))
 
         board.shoal("ota", "rollback")
         assert visit() == (old, [old, new, old], unchanged)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import partial
 from importlib.resources import files
 from pathlib import Path
@@ -16,7 +16,7 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.firmware.release import Release, Selector
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.system.durable import locked
-from shoal_host.image.base_system import SITE_PACKAGES, make_base_system
+from shoal_host.image.base_system import SITE_PACKAGES, make_base_system, make_boot
 from shoal_host.image.cache import cached
 from shoal_host.image.card_image import assemble, make_fat
 from shoal_host.image.compilers import C_COMPILER, HOST_PYTHON, compile_extension, compile_python, unpack_host_python
@@ -31,7 +31,7 @@ from shoal_host.terminal.exits import USAGE, Failure
 _PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
 # The cached base system is rebuilt when one of _BASE_MODULES changes. It is also rebuilt when a file in SOURCES
 # changes, except for the files in _NOT_IN_BASE.
-_BASE_MODULES: Final = ("base_system", "compilers", "generated", "initramfs", "sbom", "selection", "system_files")
+_BASE_MODULES: Final = ("base_system", "compilers", "device_tree", "generated", "initramfs", "pi_hardware", "sbom", "selection", "system_files")
 _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
 
@@ -48,11 +48,13 @@ def build_image(
     cache: Path,
     step: Callable[[str], None],
     overlay: Path | None = None,
+    interfaces: Collection[str] = (),
     refresh: bool = False,
 ) -> None:
     """Write an image, and its SBOM beside it. `step` receives progress messages. Raises Failure, OSError.
 
     The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
+    `interfaces` names the interfaces of a Raspberry Pi's pin header to turn on.
     """
     require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage", "openssl", C_COMPILER)
     if overlay is not None and (overlay / KEYRING_FILE).exists():
@@ -73,7 +75,8 @@ def build_image(
         _make_squashfs(work / "root", work / "root-a", release.built_s)
         step("writing the image")
         make_fat(base / "bootloader", work / "bootloader", release.built_s)
-        make_fat(base / "boot", work / "boot-a", release.built_s)
+        boot = make_boot(recipe().boards[release.board], base, interfaces, work / "boot")
+        make_fat(boot, work / "boot-a", release.built_s)
         assemble(card_layout(), release, {path.name: path for path in work.iterdir()}, output, keyring)
         shutil.copyfile(work / "root" / SBOM_FILE, output.with_suffix(".sbom.json"))
 
