@@ -25,7 +25,8 @@ from shoal_host.terminal.exits import Failure
 
 SITE_PACKAGES: Final = "usr/lib/python3/dist-packages"
 _UNATTENDED: Final = {
-    "bootcmd": "setenv devtype mmc; setenv devnum 0; load mmc 0:1 ${scriptaddr} boot.scr && source ${scriptaddr}; reset",
+    "bootcmd": "setenv devtype mmc; "
+    "for devnum in 0 1; do load mmc ${devnum}:1 ${scriptaddr} boot.scr && source ${scriptaddr}; done; reset",
     # A sensor on the serial pins may send any byte. Some would end the countdown, and Ctrl-C would end a script.
     "bootdelay": "-2",
     "stdin": "nulldev",

@@ -24,7 +24,7 @@ _UNUSED: Final = (
     *("*-pwm", "*-vchiq", "i2c-mux-pinctrl", "*-bt"),
 )
 # The values of `brcm,function` and `brcm,pull`, and the flags of a GPIO, from Linux's device tree bindings.
-_INPUT, _OUTPUT, _ALT0, _ALT5 = 0, 1, 4, 2
+_INPUT, _ALT0, _ALT5 = 0, 4, 2
 _NO_PULL, _PULL_UP = 0, 2
 _ACTIVE_LOW, _OPEN_DRAIN = 1, 6
 
@@ -68,7 +68,7 @@ def _i2c(tree: DeviceTree) -> None:
 
 def _spi(tree: DeviceTree) -> None:
     gpio, spi = tree.phandle("gpio"), tree.node("spi")
-    pins = _pins(tree, "spi", {7: _OUTPUT, 8: _OUTPUT, 9: _ALT0, 10: _ALT0, 11: _ALT0}, pulled_up=(7, 8))
+    pins = _pins(tree, "spi", dict.fromkeys((9, 10, 11), _ALT0))
     spi.update({"status": "okay", "cs-gpios": (gpio, 8, _ACTIVE_LOW, gpio, 7, _ACTIVE_LOW), **pins})
     for select in (0, 1):
         # Linux refuses the name "spidev" here, so the node names a chip that the spidev driver accepts.
@@ -78,9 +78,7 @@ def _spi(tree: DeviceTree) -> None:
 
 
 def _one_wire(tree: DeviceTree) -> None:
-    pins = _pins(tree, "onewire", {4: _INPUT}, pulled_up=(4,))
-    line = (tree.phandle("gpio"), 4, _OPEN_DRAIN)
-    tree.root.add("onewire", {"compatible": "w1-gpio", "gpios": line, **pins})
+    tree.root.add("onewire", {"compatible": "w1-gpio", "gpios": (tree.phandle("gpio"), 4, _OPEN_DRAIN)})
 
 
 def _serial(tree: DeviceTree) -> None:
