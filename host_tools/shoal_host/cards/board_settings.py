@@ -57,7 +57,9 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
         zones := zoneinfo.available_timezones() - {"localtime"}
     ):
         if not zones:  # Windows has no time zone database
-            raise ConfigError("time_zone", "this computer has no list of time zones: run `pip install tzdata`")
+            raise ConfigError(
+                "time_zone", "this computer has no list of time zones: run `pip install tzdata`"
+            )
         advice = suggestion(file.time_zone, zones, "write a name such as Europe/Berlin")
         raise ConfigError("time_zone", f"{file.time_zone!r} is not known, {advice}")
     for key, hosts in (("hosts", board.hosts), ("ntp_servers", file.ntp_servers)):
@@ -72,7 +74,9 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
         tuple(key for entry in file.ssh_keys for key in _ssh_keys(entry, base)),
         None if file.wifi is None else _wifi(file.wifi),
         _static(file, board),
-        mqtt_password=_mqtt_password(file.mqtt_password if board.mqtt_password is None else board.mqtt_password),
+        mqtt_password=_mqtt_password(
+            file.mqtt_password if board.mqtt_password is None else board.mqtt_password
+        ),
         **{name: value for name, value in numbers.items() if value is not None},
     )
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import ConfigError
-from shoal.firmware.provisioning import Wifi
+from shoal.firmware.provisioning import Wifi, broker_host
 from shoal.security.authority import create_authority
 from shoal.security.identity import issue
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
@@ -37,6 +37,9 @@ def records(directory: Path, text: str) -> BoardRecords:
         ("watchdog_s = 1", "watchdog_s"),
         ("[shoald]\nstorage.comit_rows = 1", "did you mean storage.commit_rows"),
         (BOARD + 'address = "10.0.0.7"', "prefix length"),
+        ('mqtt_password = ""', "8 to 64"),
+        (BOARD + 'mqtt_password = "two\\nlines of it"', "8 to 64"),
+        ("mqtt_password = true", "text in quotes"),
         (BOARD * 2, "the same"),
     ],
 )
@@ -54,6 +57,18 @@ def test_a_file_from_windows_gives_the_standard_wifi_key(tmp_path: Path) -> None
         "IEEE", "DE", "f42c6fc52df0ebef9ebb4b90b38a5f902e83fe1b135a70e23aed762e9710a12e"
     )
     assert "https-key.pem" not in made.credentials.files
+
+
+@pytest.mark.parametrize(
+    ("board", "password", "host"),
+    [
+        ("", "for all boards", "a"),
+        ('mqtt_password = "for this one"\naddress = "10.0.0.7/8"', "for this one", "10.0.0.7"),
+    ],
+)
+def test_a_broker_is_named_after_its_board(tmp_path: Path, board: str, password: str, host: str) -> None:
+    made = records(tmp_path, f'mqtt_password = "for all boards"\n{BOARD}{board}').provisioning
+    assert (made.mqtt_password, broker_host(made)) == (password, host)
 
 
 def test_existing_keys_are_used(tmp_path: Path) -> None:

@@ -1,0 +1,154 @@
+"""A board's own MQTT broker and its input, with a real Mosquitto and a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+from contextlib import closing
+
+import pytest
+from msgspec.structs import replace
+from paho.mqtt import MQTTException, publish
+
+from shoal.firmware.provisioning import Provisioning, StaticAddress
+from shoal.firmware.status import ServiceStatus
+from shoal_device import broker_input
+from shoal_device.broker_input import KEPT_BYTES, BrokerInput
+from shoal_device.init.broker import Broker
+from shoal_device.init.problems import Problems
+from shoal_device.init.settings import save_provisioning
+from shoal_device.logs import append_log
+from tests.support.fixtures.firmware import board_paths
+from tests.support.fixtures.http_node import running_node
+from tests.support.servers.mosquitto import PROGRAM, Mosquitto
+from tests.support.waiting import TIMEOUT_S
+
+PASSWORD = "p@ss:w/rd #%41]^"
+BARN = Provisioning("barn", static=StaticAddress("eth0", "127.0.0.1/8"), mqtt_password=PASSWORD)
+STOPPED = {"broker": ServiceStatus(None, 1, "exit code 1")}
+
+
+class BoardBroker(Mosquitto):
+    """Mosquitto with the configuration that init writes, but on loopback and as the user of the tests."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.options = {}
+        self.paths, self.problems = board_paths(self.directory), Problems(lambda _: None)
+        self.init = Broker(self.paths, BARN, self.problems)
+        self.command = [PROGRAM, *self.init.services()["broker"].command[1:]]
+        config = self.paths.run / "mosquitto.conf"
+        text = config.read_text().replace("listener 1883", f"listener {self.port} 127.0.0.1")
+        config.write_text(f"{text}user root\n")
+
+    def run(self) -> None:
+        self.launch(self.command, self._listens)
+
+    def send(self, power: int, password: str | None = PASSWORD) -> None:
+        """Publish at QoS 0 as a Tasmota plug does, and then wait until the broker has the message."""
+        payload = json.dumps({"Time": "2026-01-02T03:04:05", "ENERGY": {"Power": power}})
+        auth = None if password is None else {"username": "shoal", "password": password}
+        messages = [("tele/plug/SENSOR", payload, 0, False), ("end", "", 1, False)]
+        publish.multiple(messages, "127.0.0.1", self.port, auth=auth)
+
+
+@pytest.fixture
+def broker(monkeypatch):
+    monkeypatch.setattr(os, "chown", lambda *_: None)
+    with closing(BoardBroker()) as server:
+        monkeypatch.setattr(broker_input, "MQTT_PORT", server.port)
+        yield server
+
+
+async def boot(paths, node, settings):
+    await asyncio.to_thread(save_provisioning, paths, settings)
+    await BrokerInput(paths, {"SHOAL_URL": node.url}).ensure()
+
+
+async def poll(node, path, condition):
+    async with asyncio.timeout(TIMEOUT_S):
+        while not ((reply := await node.call("GET", path)).status == 200 and condition(reply.json)):  # noqa: ASYNC110 - the node is polled
+            await asyncio.sleep(0.01)
+    return reply.json
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_nobody_publishes_without_the_password(broker):
+    broker.run()
+    broker.send(1)
+    for password in (None, "", "another one"):
+        with pytest.raises(MQTTException, match="Not authorized"):
+            broker.send(1, password)
+    assert (broker.paths.run / "mosquitto.passwords").stat().st_mode & 0o077 == 0
+
+
+async def test_a_plug_is_charted_although_the_node_was_away_and_the_broker_restarted(broker, tmp_path):
+    await asyncio.to_thread(broker.run)
+    async with running_node(tmp_path) as node:
+        await boot(broker.paths, node, BARN)
+        await poll(node, "/v1/inputs/mqtt-barn", lambda found: found["status"]["state"] == "running")
+    await asyncio.to_thread(broker.send, 42)
+    broker.process.terminate()
+    await asyncio.to_thread(broker.process.wait)
+    await asyncio.to_thread(broker.run)
+    async with running_node(tmp_path) as node:
+        chart = "/v1/series?stream=mqtt-barn/tele/plug/SENSOR&field=ENERGY.Power"
+        assert (await poll(node, chart, lambda found: found["points"]))["points"][0]["last"] == 42
+
+
+async def test_the_input_follows_the_settings_and_keeps_the_operators_options(broker, tmp_path):
+    path = "/v1/inputs/mqtt-barn"
+    async with running_node(tmp_path) as node:
+        await boot(broker.paths, node, BARN)
+        made = (await node.call("GET", path)).json
+        assert (made["topics"], made["max_message_bytes"]) == (["#"], 256 * 1024)
+        (policy,) = (await node.call("GET", "/v1/retention")).json["policies"]
+        assert (policy["pattern"], policy["max_bytes"]) == ("mqtt-barn/*", KEPT_BYTES)
+
+        own_url = f"mqtt://localhost:{broker.port}"
+        await node.call("PUT", path, made | {"exclude": ["camera/#"], "url": own_url})
+        await boot(broker.paths, node, BARN)
+        assert (await node.call("GET", path)).json["url"] == own_url
+
+        await boot(broker.paths, node, replace(BARN, mqtt_password="another one"))
+        changed = (await node.call("GET", path)).json
+        assert (changed["url"], changed["exclude"]) == (made["url"], ["camera/#"])
+
+        await boot(broker.paths, node, replace(BARN, mqtt_password=None))
+        assert (await node.call("GET", path)).status == 404
+
+
+@pytest.mark.parametrize("pattern", ["*", "mqtt-barn/tele/*"])
+async def test_a_retention_policy_of_the_operator_is_not_overruled(broker, tmp_path, pattern):
+    async with running_node(tmp_path) as node:
+        await node.call("PUT", "/v1/retention/own", {"pattern": pattern, "max_bytes": 10 * KEPT_BYTES})
+        await boot(broker.paths, node, BARN)
+        assert [each["name"] for each in (await node.call("GET", "/v1/retention")).json["policies"]] == [
+            "own"
+        ]
+
+
+def test_only_a_damaged_database_is_moved_away_and_that_is_reported(broker):
+    database = broker.paths.broker_data / "mosquitto.db"
+    database.write_bytes(bytes(4096))
+    append_log(broker.paths, "broker", b"Error: Address already in use\nshoal: broker ended (exit code 1)\n")
+    broker.init.check(STOPPED)
+    assert database.exists()
+    assert "has stopped (exit code 1)" in broker.problems.all()[0]
+
+    with pytest.raises(RuntimeError, match="did not start"):
+        broker.run()
+    append_log(broker.paths, "broker", broker.log.read_bytes() + b"shoal: broker ended (exit code 1)\n")
+    broker.init.check(STOPPED)
+    broker.run()
+    broker.init.check({"broker": ServiceStatus(7, 2, "exit code 1")})
+    (problem,) = broker.problems.all()
+    assert "mosquitto.damaged" in problem
+
+
+async def test_a_board_without_the_setting_has_no_broker_and_sends_no_request(tmp_path):
+    paths, settings = await asyncio.to_thread(board_paths, tmp_path), Provisioning("barn")
+    assert Broker(paths, settings, Problems(print)).services() == {}
+    await asyncio.to_thread(save_provisioning, paths, settings)
+    await BrokerInput(paths, {}).ensure()
