@@ -243,7 +243,7 @@ $(LOWEST)/.stamp: pyproject.toml constraints.txt tools/lowest.py
 $(IMAGE_PYTHON)/.stamp: $(RUN) nerves-like-image/debian.toml tools/image_python.py
 	@echo "installing the firmware image's Python into $(IMAGE_PYTHON) ..."
 	@rm -rf $(IMAGE_PYTHON) && $(BIN)/python -m tools.image_python $(IMAGE_PYTHON)
-	$(BIN)/python -m pip --python $(IMAGE_PYTHON)/bin/python install --quiet --no-compile --only-binary :all: \
+	$(BIN)/python -m pip --python $(IMAGE_PYTHON)/bin/python install --quiet --no-compile \
 		--editable '.[host,otel,speed]' blockbuster hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	@touch $@
 
