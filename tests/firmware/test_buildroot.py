@@ -41,6 +41,7 @@ def test_the_linters_find_nothing(tmp_path, monkeypatch):
     [
         ("configs/shoal_rpi5_defconfig", "CHRONY", "CRONY", "undefined symbol BR2_PACKAGE_CRONY"),
         ("configs/shoal_rpi5_defconfig", "BR2_PACKAGE_PYTHON3=y", "", "does not build python-shoal"),
+        ("configs/shoal_rpi5_defconfig", "BR2_PACKAGE_PYTHON3_PY_PYC=y", "", "leaves out Python's source"),
         ("configs/shoal_rpi5_defconfig", "post-image", "image", "image.sh is missing"),
         ("Config.in", "source", "# source", "does not build python-lz4-wheel"),
         ("package/python-shoal/Config.in", "PSUTIL", "PSUTILS", "PSUTILS is unknown"),
@@ -77,6 +78,8 @@ def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(t
     for file in files:
         (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / file).write_text(file)
+    (tmp_path / "target/etc").mkdir()
+    (tmp_path / "target/etc/modules").write_text("# from the user's overlay\nw1_therm\nnbd\n")
     create_keys(tmp_path / "keys")
     env = {"FIRMWARE_KEYS": str(tmp_path / "keys")}
     run(str(TREE / "board/post-build.sh"), tmp_path / "target", board, env=env)
@@ -87,6 +90,9 @@ def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(t
     keyring = read_certificates(tmp_path / "keys").keyring
     assert (tmp_path / "target/etc/rauc/keyring.pem").read_text() == manifest.keyring == keyring
     assert "shoal_device.init" in (tmp_path / "target/sbin/init").read_text()
+    modules = (tmp_path / "target/etc/modules").read_text().split()
+    assert (modules[0], modules[-1], modules.count("nbd")) == ("dm_verity", "w1_therm", 1)
+    assert '@modprobe -q "$MODALIAS"' in (tmp_path / "target/etc/mdev.conf").read_text()
     assert read_extent(image, manifest.extents[-1]) == b"rootfs.squashfs"
 
     def read(file: str, partition: str = "boot-a") -> str:
@@ -100,6 +106,9 @@ def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(t
                 rf"boot_partition={LAYOUT.boot(slot).number}]\ncmdline=(.*)", read("config.txt")
             )
             arguments = read(file)
+            # Firmware that does not know the filter uses the default file, or the last one that is named.
+            assert re.findall(r"cmdline=(.*)", read("config.txt"))[-1] == "cmdline.txt"
+            assert "rauc.slot=A" in read("cmdline.txt")
         else:
             assert "kernel.scr" in read("boot.scr", "bootloader")
             (arguments,) = re.findall(rf"= {slot}; then\n(.*)", read("kernel.scr"))
