@@ -35,7 +35,6 @@ PI_3, PI_3_PLUS, PI_4 = "bcm2837-rpi-3-b.dtb", "bcm2837-rpi-3-b-plus.dtb", "bcm2
 TREE_ADDRESS = BOARDS["rpi3"].scratch_address + 31 * MIB
 # Drivers of USB and SDIO devices are matched by the numbers that the device reports, not by the device tree.
 FOUND_ON_THE_BUS = {
-    "usb424,2514": b"usb_hub_wq",
     "usb424,9514": b"usb_hub_wq",
     "usb424,7800": b"alias=usb:v0424p7800",
     "usb424,ec00": b"alias=usb:v0424pEC00",
@@ -82,10 +81,14 @@ def test_each_enabled_node_has_its_driver_in_the_image(base: Bases, board, inter
 
     for tree in trees(boot):
         devices = {path: node.strings("compatible") for path, node in tree.root.enabled()}
-        lacking = {path: names for path, names in devices.items() if names and not any(map(has_driver, names))}
+        lacking = {
+            path: names for path, names in devices.items() if names and not any(map(has_driver, names))
+        }
         assert {path: names for path, names in lacking.items() if not path.startswith("/cpus/")} == {}
         added = {"w1-gpio", "maxim,ds3231", "rohm,dh2228fv", "brcm,bcm2835-spi", "brcm,bcm2835-pwm"}
-        assert added & {name for names in devices.values() for name in names} == (added if interfaces else set())
+        assert added & {name for names in devices.values() for name in names} == (
+            added if interfaces else set()
+        )
     assert any(b"alias=w1-family-0x28" in each for each in code)  # the DS18B20
 
 
@@ -94,7 +97,9 @@ def test_the_interfaces_get_their_documented_pins_and_no_pin_has_two_users(base:
     boot = make_boot(BOARDS[board], base(board), INTERFACES, tmp_path / "boot")
     for tree in trees(boot):
         nodes = dict(tree.root.enabled())
-        numbered = [(node.cells("phandle")[0], node) for node in nodes.values() if "phandle" in node.properties]
+        numbered = [
+            (node.cells("phandle")[0], node) for node in nodes.values() if "phandle" in node.properties
+        ]
         groups = dict(numbered)
         assert len(groups) == len(numbered)
         users: dict[int, str] = {}
@@ -107,7 +112,9 @@ def test_the_interfaces_get_their_documented_pins_and_no_pin_has_two_users(base:
             for pin in pins:
                 assert users.setdefault(pin, path) == path
         wanted = {"i2c1": (2, 3), "spi": (7, 8, 9, 10, 11), "uart0": (14, 15), "pwm": (18, 19)}
-        on_header = {pin: tree.path(label) for label, pins in wanted.items() for pin in pins} | {4: "/onewire"}
+        on_header = {pin: tree.path(label) for label, pins in wanted.items() for pin in pins} | {
+            4: "/onewire"
+        }
         assert {pin: path for pin, path in users.items() if 2 <= pin <= 27} == on_header
     assert b"ttyS1" not in (boot / "kernel.scr").read_bytes()
 
@@ -157,8 +164,9 @@ class UBoot:
         self.directory = directory
         self.first = shutil.copytree(base("rpi3") / "bootloader", directory / "first")
         self.boot = make_boot(BOARDS[board], base(board), ["1-wire"], directory / "boot")
-        kernel = struct.pack("<2I6Q4sI", 0x14000000, 0, 0, 40 * MIB, 0xA, 0, 0, 0, b"ARM\x64", 0)
+        kernel = struct.pack("<2I6Q4sI", 0x14000000, 0, 0, 64, 0xA, 0, 0, 0, b"ARM\x64", 0)
         (self.boot / "kernel.gz").write_bytes(gzip.compress(kernel))
+        (self.boot / "initrd.gz").write_bytes(gzip.compress(b""))  # the emulated card is slow
 
     def pretend_firmware_gave(self, tree: DeviceTree) -> None:
         (self.first / "firmware.bin").write_bytes(encode_tree(tree))
@@ -168,7 +176,11 @@ class UBoot:
     def run(self, until: str | None = "Starting kernel", **variables: str) -> str:
         """Return the console's output up to `until` or a reset. The serial port receives Ctrl-C all the time."""
         card, console = self.directory / "card.img", self.directory / "console"
-        contents = {"bootloader": self.directory / "1", "boot-a": self.directory / "2", "root-a": self.boot / "kernel.gz"}
+        contents = {
+            "bootloader": self.directory / "1",
+            "boot-a": self.directory / "2",
+            "root-a": self.boot / "kernel.gz",
+        }
         make_fat(self.first, contents["bootloader"], RELEASE.built_s)
         make_fat(self.boot, contents["boot-a"], RELEASE.built_s)
         assemble(LAYOUT, RELEASE, contents, card)
@@ -209,8 +221,10 @@ def firmware_tree(file: Path) -> DeviceTree:
     return tree
 
 
-@pytest.mark.parametrize("name", [PI_3, PI_3_PLUS])
-def test_linux_gets_the_tree_of_its_slot_and_model_despite_noise_on_the_serial_pins(base: Bases, name, tmp_path):
+@pytest.mark.parametrize("name", [pytest.param(PI_3, marks=pytest.mark.soak), PI_3_PLUS])
+def test_linux_gets_the_tree_of_its_slot_and_model_despite_noise_on_the_serial_pins(
+    base: Bases, name, tmp_path
+):
     u_boot = UBoot(base, "rpi3", tmp_path)
     firmware = firmware_tree(u_boot.first / name)
     u_boot.pretend_firmware_gave(firmware)
@@ -234,6 +248,7 @@ def test_what_the_firmware_sets_on_a_newer_pi_4_reaches_the_tree_of_the_slot(bas
         assert root.at(path).cells(name) == firmware.root.at(path).cells(name)
 
 
+@pytest.mark.soak
 def test_a_property_that_does_not_fit_is_reported_and_the_firmwares_tree_is_used(base: Bases, tmp_path):
     u_boot = UBoot(base, "rpi4", tmp_path)
     firmware = firmware_tree(base("rpi4") / "bootloader" / PI_4)
@@ -244,12 +259,14 @@ def test_a_property_that_does_not_fit_is_reported_and_the_firmwares_tree_is_used
     assert "Booting using the fdt blob at 0x3000000" in text
 
 
+@pytest.mark.soak
 def test_a_slot_without_its_tree_gives_way_to_the_other_slot(base: Bases, tmp_path):
     u_boot = UBoot(base, "rpi3", tmp_path)
     (u_boot.boot / PI_3).unlink()
     assert "shoal: starting slot B" in u_boot.run("starting slot B", BOOT_ORDER="A B")
 
 
+@pytest.mark.soak
 def test_a_kernel_on_trial_that_hangs_is_reset_by_the_watchdog(base: Bases, tmp_path):
     # QEMU's watchdog has no timer, so it resets the board as soon as it is started.
     text = UBoot(base, "rpi3", tmp_path).run(None, BOOT_ORDER="B", BOOT_TRY="A")

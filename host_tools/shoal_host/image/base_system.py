@@ -59,7 +59,9 @@ def make_boot(board: BoardModel, base: Path, interfaces: Collection[str], direct
     for name, tree in trees.items():
         adapt_for_linux(tree, interfaces)
         add_file(directory, name, encode_tree(tree))
-    compile_script(pi_kernel_script(board, trees) if trees else kernel_script(board), directory / "kernel.scr")
+    compile_script(
+        pi_kernel_script(board, trees) if trees else kernel_script(board), directory / "kernel.scr"
+    )
     return directory
 
 
@@ -91,7 +93,9 @@ def unattended_u_boot(u_boot: bytes) -> bytes:
         entries = "".join(f"{name}={value}\0" for name, value in variables.items() if name not in _NOT_NEEDED)
         if len(entries) <= len(found[0]):
             return u_boot.replace(found[0], entries.encode().ljust(len(found[0]), b"\0"))
-    raise Failure("Debian's U-Boot has changed, so its environment cannot be replaced: use a newer release of shoal")
+    raise Failure(
+        "Debian's U-Boot has changed, so its environment cannot be replaced: use a newer release of shoal"
+    )
 
 
 def _kernel(board: BoardModel, tree: Path, directory: Path) -> None:

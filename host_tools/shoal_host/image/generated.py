@@ -81,7 +81,9 @@ def pi_kernel_script(board: BoardModel, trees: Mapping[str, DeviceTree]) -> str:
         ),
         TREE_ADDRESS=hex(board.scratch_address + 31 * MIB),
         COPY_PROPERTIES="\n".join(
-            f"    setenv shoal_property {path} {name}; run shoal_copy" for path, name in FROM_FIRMWARE if path in nodes
+            f"    setenv shoal_property {path} {name}; run shoal_copy"
+            for path, name in FROM_FIRMWARE
+            if path in nodes
         ),
         WATCHDOG_CONTROL=hex(watchdog_address(first) + 0x1C),
         WATCHDOG_TIME=hex(watchdog_address(first) + 0x24),

@@ -22,6 +22,7 @@ FROM_FIRMWARE: Final = (
 _UNUSED: Final = (
     *("*-hdmi", "*-hdmi[01]", "*-hvs", "*-pixelvalve?", "*-txp", "*-v3d", "*-vc[45]", "*-vec"),
     *("*-pwm", "*-vchiq", "i2c-mux-pinctrl", "*-bt"),
+    "*-system-timer",  # only 32-bit kernels use it
 )
 # The values of `brcm,function` and `brcm,pull`, and the flags of a GPIO, from Linux's device tree bindings.
 _INPUT, _ALT0, _ALT5 = 0, 4, 2
@@ -41,6 +42,9 @@ def adapt_for_linux(tree: DeviceTree, interfaces: Collection[str]) -> None:
     for _, node in list(tree.root.enabled()):
         if any(fnmatch(name, pattern) for name in node.strings("compatible") for pattern in unused):
             node.update({"status": "disabled"})
+    # The tree of the Zero 2 W claims pins 4 to 11 at boot and drives some of them, so that SPI could not have its pins.
+    for name in ("pinctrl-names", "pinctrl-0"):
+        tree.node("gpio").properties.pop(name, None)
     # The slot's script overwrites these two values in place. See FROM_FIRMWARE.
     tree.root.add("system", {"linux,revision": 0})
     tree.root.add("chosen", {"kaslr-seed": (0, 0)})
@@ -103,7 +107,11 @@ def _ds3231(tree: DeviceTree) -> None:
 
 
 def _pins(
-    tree: DeviceTree, name: str, functions: Mapping[int, int], *other_groups: int, pulled_up: Collection[int] = ()
+    tree: DeviceTree,
+    name: str,
+    functions: Mapping[int, int],
+    *other_groups: int,
+    pulled_up: Collection[int] = (),
 ) -> dict[str, Value]:
     """Add a group of pins with these functions, and return the properties by which a device selects it."""
     phandle = 0x10000 + min(functions)  # far above the numbers in Debian's trees, and unique for each group

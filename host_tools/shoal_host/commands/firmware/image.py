@@ -106,7 +106,9 @@ def build(
             "pass a regular file; to write a card, use `shoal flash`", param_hint="--output"
         )
     if enable and board.startswith("qemu"):
-        raise click.BadParameter("the emulated board has no pin header; choose a Raspberry Pi", param_hint="--enable")
+        raise click.BadParameter(
+            "the emulated board has no pin header; choose a Raspberry Pi", param_hint="--enable"
+        )
     with steps(quiet=as_json) as step:
         build_image(
             new_release(board, version),
