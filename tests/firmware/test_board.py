@@ -29,7 +29,13 @@ from tests.support.processes.emulated_board import EmulatedBoard, until
 
 @pytest.fixture(scope="module")
 def board(image: Path, tmp_path_factory: pytest.TempPathFactory, figure) -> Iterator[EmulatedBoard]:
-    made = EmulatedBoard(image, tmp_path_factory.mktemp("board"), watchdog_s=20, time_zone="Asia/Tokyo", mqtt_password="correct horse")
+    made = EmulatedBoard(
+        image,
+        tmp_path_factory.mktemp("board"),
+        watchdog_s=20,
+        time_zone="Asia/Tokyo",
+        mqtt_password="correct horse",
+    )
     started_s = time.monotonic()
     made.power_on()
     try:
@@ -74,11 +80,12 @@ def test_all_services_run_and_readings_are_recorded(board: EmulatedBoard, figure
 def test_the_node_runs_native_code(board: EmulatedBoard) -> None:
     loaded = board.ssh(f"cat /proc/{board.status().services['store'].pid}/maps")
     assert "/uvloop/" in loaded
-    with urlopen(Request(f"{board.url}/v1/info", headers={"Authorization": f"Bearer {board.token}"})) as response:
+    request = Request(f"{board.url}/v1/info", headers={"Authorization": f"Bearer {board.token}"})  # noqa: S310 - http
+    with urlopen(request) as response:  # noqa: S310 - http
         assert set(json.load(response)["acceleration"].values()) == {"native"}
     with board.connect() as store:
-        store.streams.append("sums", ANY_VERSION, [NewEvent("measured", {"t": {"$sum": t}}) for t in (0.1, 0.2)])
-        assert store.aggregate("sums").state["t"] == 0.3
+        store.streams.append("sums", ANY_VERSION, [NewEvent("added", {"t": {"$sum": t}}) for t in (0.1, 0.2)])
+        assert store.aggregate("sums").state["t"] == 0.1 + 0.2
 
 
 def test_an_idle_board_writes_its_readings_and_little_else(board: EmulatedBoard, figure) -> None:

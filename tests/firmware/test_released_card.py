@@ -35,10 +35,15 @@ shoald.discovery.methods = ["static"]
 def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> EmulatedBoard:
     """A cluster of one board with HTTPS, as `shoal flash` of the release makes it."""
     try:
-        old = {"env": environ_of(build("b6116b1")), "cwd": tmp_path}
+        release = build("b6116b1")
     except NoHistory as error:
         pytest.skip(str(error))
-    shoal_command("image", "build", "--board", "qemu-virt-arm64", "--version", "0", "--output", "0.img", **old)
+    for script in ("sbin/init", "usr/lib/shoal/network"):  # unlike pip, zipfile does not restore modes
+        (release / "shoal_host/image/files/overlay" / script).chmod(0o755)
+    old = {"env": environ_of(release), "cwd": tmp_path}
+    shoal_command(
+        "image", "build", "--board", "qemu-virt-arm64", "--version", "0", "--output", "0.img", **old
+    )
     made = EmulatedBoard(tmp_path / "0.img", tmp_path)
     (tmp_path / "barn.toml").write_text(SETTINGS.format(port=made.ports[4589]))
     flashed = shoal_command("flash", "0.img", made.card, "--provision", "barn.toml", "--yes", "--json", **old)

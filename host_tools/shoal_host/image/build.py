@@ -19,7 +19,13 @@ from shoal.system.durable import locked
 from shoal_host.image.base_system import SITE_PACKAGES, make_base_system, make_boot
 from shoal_host.image.cache import cached
 from shoal_host.image.card_image import assemble, make_fat
-from shoal_host.image.compilers import C_COMPILER, HOST_PYTHON, compile_extension, compile_python, unpack_host_python
+from shoal_host.image.compilers import (
+    C_COMPILER,
+    HOST_PYTHON,
+    compile_extension,
+    compile_python,
+    unpack_host_python,
+)
 from shoal_host.image.downloads import install_wheels, unpack_debian
 from shoal_host.image.keys import KEYRING_FILE
 from shoal_host.image.programs import require, run
@@ -31,7 +37,17 @@ from shoal_host.terminal.exits import USAGE, Failure
 _PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
 # The cached base system is rebuilt when one of _BASE_MODULES changes. It is also rebuilt when a file in SOURCES
 # changes, except for the files in _NOT_IN_BASE.
-_BASE_MODULES: Final = ("base_system", "compilers", "device_tree", "generated", "initramfs", "pi_hardware", "sbom", "selection", "system_files")
+_BASE_MODULES: Final = (
+    "base_system",
+    "compilers",
+    "device_tree",
+    "generated",
+    "initramfs",
+    "pi_hardware",
+    "sbom",
+    "selection",
+    "system_files",
+)
 _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
 
@@ -56,7 +72,17 @@ def build_image(
     The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
     `interfaces` names the interfaces of a Raspberry Pi's pin header to turn on.
     """
-    require("mmdebstrap", "depmod", "mkimage", "mksquashfs", "mkfs.vfat", "mcopy", "genimage", "openssl", C_COMPILER)
+    require(
+        "mmdebstrap",
+        "depmod",
+        "mkimage",
+        "mksquashfs",
+        "mkfs.vfat",
+        "mcopy",
+        "genimage",
+        "openssl",
+        C_COMPILER,
+    )
     if overlay is not None and (overlay / KEYRING_FILE).exists():
         raise Failure(
             f"remove {overlay / KEYRING_FILE}: use --keys to set the keys that an image trusts", USAGE
@@ -81,7 +107,9 @@ def build_image(
         shutil.copyfile(work / "root" / SBOM_FILE, output.with_suffix(".sbom.json"))
 
 
-def _base_system(board: str, cache: Path, python: Path, step: Callable[[str], None], *, refresh: bool) -> Path:
+def _base_system(
+    board: str, cache: Path, python: Path, step: Callable[[str], None], *, refresh: bool
+) -> Path:
     wanted, requirements = recipe(), SOURCES / "requirements.txt"
     debian = cached(
         cache, "debian", (wanted.suite, wanted.packages), partial(unpack_debian, wanted), refresh=refresh

@@ -8,6 +8,7 @@ import time
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, Literal, NamedTuple
+
 from shoal.system.tls import client_context
 
 TIMEOUT_S: Final = 10.0

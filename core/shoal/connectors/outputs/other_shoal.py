@@ -21,8 +21,8 @@ from shoal.connectors.definitions import server_of
 from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
 from shoal.model.event_copies import Received, encode_copies
-from shoal.types import JSON, Event
 from shoal.system.tls import client_context
+from shoal.types import JSON, Event
 
 RESPONSE_BYTES: Final = 4 * 1024 * 1024
 
