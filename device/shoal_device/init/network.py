@@ -45,9 +45,12 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
             services[f"wifi-{name}"] = Service(
                 ("wpa_supplicant", "-i", name, "-c", str(paths.run / "wifi.conf"))
             )
-        static, env = settings.static, {}
+        static = settings.static
         if static is not None and static.interface == name:
             env = {"address": static.address, "router": static.gateway or "", "dns": " ".join(static.dns)}
+        else:
+            # A link that comes back may lead to another network. The changed count restarts the DHCP client.
+            env = {"connections": _connections(paths, name)}
         services[f"network-{name}"] = Service(("/usr/lib/shoal/network", "start"), {"interface": name, **env})
     return services
 
@@ -74,6 +77,14 @@ def addresses(paths: BoardPaths) -> list[str]:
                     )
                 )
     return found
+
+
+def _connections(paths: BoardPaths, interface: str) -> str:
+    """Return how often the link of `interface` has come up."""
+    try:
+        return (paths.root / f"sys/class/net/{interface}/carrier_up_count").read_text().strip()
+    except OSError:  # the adapter was just unplugged
+        return ""
 
 
 def _wifi_config(wifi: Wifi) -> list[str]:

@@ -15,6 +15,7 @@ import msgspec
 from shoal.firmware.status import CrashNote, DataState, SystemStatus
 from shoal.system.durable import write_durably
 from shoal_device.init.boot import Boot
+from shoal_device.init.broker import Broker
 from shoal_device.init.clock_floor import SAVE_EVERY_S, save_time
 from shoal_device.init.data_partition import state_of
 from shoal_device.init.health import Heartbeat, StoreHealth, failed_trial
@@ -25,7 +26,10 @@ from shoal_device.logs import log_tail
 from shoal_device.paths import APP_USER, STORE_USER
 
 NETWORK_GRACE_S: Final = 60
-_NO_NETWORK: Final = "The board has no network. Check the cable, or the name and password of the Wi-Fi."
+_NO_NETWORK: Final = (
+    "The board has no network. Check the cable, or the name and password of the Wi-Fi. "
+    "The Wi-Fi has to allow WPA2, and must not require protected management frames."
+)
 
 
 class Supervision:
@@ -37,6 +41,7 @@ class Supervision:
         self._selector = selectors.DefaultSelector()
         self._processes = Processes(paths, self._selector, self._clean_up)
         self._programs = Programs(paths, boot.settings, boot.client, boot.problems)
+        self._broker = Broker(paths, boot.settings, boot.problems)
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._started_s = self._time_saved_s = now_s
@@ -58,6 +63,7 @@ class Supervision:
         if action == "restart-store":
             self._processes.send("store", signal.SIGKILL)
         self._check_network(now_s)
+        self._broker.check(self._processes.status())
         self._check_trial(now_s, data)
         with self._boot.problems.trying("publish its status"):
             self._publish(data)
@@ -81,7 +87,8 @@ class Supervision:
         self._save_time()
 
     def _wanted(self) -> dict[str, Service]:
-        return network_services(self._boot.paths, self._boot.settings) | self._programs.services()
+        network = network_services(self._boot.paths, self._boot.settings)
+        return network | self._programs.services() | self._broker.services()
 
     def _clean_up(self, service: Service) -> None:
         """Kill any processes that the user's program left behind, so that two copies never drive the same hardware."""

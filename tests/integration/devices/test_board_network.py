@@ -1,0 +1,141 @@
+"""A board's network script with BusyBox's DHCP client, on virtual cables in a private network namespace.
+
+As a program, this module runs the scenario inside that namespace.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from shoal.firmware.provisioning import Provisioning, Wifi
+from shoal_device.init.network import network_services
+from shoal_device.init.processes import Processes
+from shoal_device.logs import log_tail
+from shoal_device.paths import BoardPaths
+from shoal_host.image.sources import SOURCES
+from tests.support import ROOT
+
+APPLETS = (
+    "arping",
+    "awk",
+    "cat",
+    "cut",
+    "grep",
+    "hostname",
+    "ip",
+    "md5sum",
+    "mkdir",
+    "mv",
+    "udhcpc",
+    "udhcpd",
+)
+ISOLATED = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+
+
+@pytest.mark.soak
+def test_a_board_follows_its_cable(tmp_path: Path) -> None:
+    if not all(map(shutil.which, ("busybox", "ip", "unshare"))):
+        pytest.skip("install busybox, iproute2 and util-linux")
+    if subprocess.run((*ISOLATED, "true"), check=False).returncode:
+        pytest.skip("a network namespace needs root")
+    subprocess.run((*ISOLATED, sys.executable, "-m", __name__, tmp_path), cwd=ROOT, check=True)
+
+
+def sh(command: str) -> str:
+    return subprocess.run(("/bin/sh", "-ec", command), stdout=subprocess.PIPE, text=True, check=True).stdout
+
+
+class Network:
+    """A board with the interfaces eth0 and wlan0. Each leads to a router in another namespace."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.paths = root, BoardPaths(root)
+        self.paths.run.mkdir(parents=True)
+        self.processes = Processes(self.paths, selector := selectors.DefaultSelector())
+        self.selector = selector
+        (root / "bin").mkdir()
+        for name in APPLETS:
+            (root / "bin" / name).symlink_to(shutil.which("busybox"))
+        (root / "bin/iw").write_text(f'#!/bin/sh\necho "$@" >{root}/iw-arguments\n')
+        (root / "bin/iw").chmod(0o755)
+        sh("mount -t sysfs sysfs /sys; mount -t tmpfs tmpfs /run; mkdir /run/shoal; ip netns add routers")
+        for name in ("eth0", "wlan0"):
+            sh(f"ip link add {name} type veth peer name to-{name} netns routers")
+            (root / f"sys/class/net/{name}/device").mkdir(parents=True)
+            (root / f"sys/class/net/{name}/carrier_up_count").symlink_to(
+                f"/sys/class/net/{name}/carrier_up_count"
+            )
+
+    def plug(self, name: str, net: str, hosts: tuple[int, int], option: str) -> subprocess.Popen[bytes]:
+        """Connect an interface to a new router, which remembers no leases."""
+        config = self.root / f"{name}.conf"
+        config.write_text(
+            f"interface to-{name}\nstart {net}.{hosts[0]}\nend {net}.{hosts[1]}\nlease_file /dev/null\n"
+            f"option subnet 255.255.255.0\noption router {net}.1\noption dns {net}.1 {net}.2\noption {option}\n"
+        )
+        sh(f"ip -n routers address add {net}.1/24 dev to-{name}; ip -n routers link set to-{name} up")
+        return subprocess.Popen(
+            ("ip", "netns", "exec", "routers", self.root / "bin/udhcpd", "-f", "-a", "1", config)
+        )
+
+    def unplug(self, name: str, router: subprocess.Popen[bytes]) -> None:
+        router.kill()
+        router.wait()
+        sh(f"ip -n routers link set to-{name} down; ip -n routers address flush dev to-{name}")
+
+    def until(self, condition: Callable[[], object]) -> None:
+        """Supervise the network script as init does, until `condition` holds."""
+        settings, deadline_s = Provisioning("a", wifi=Wifi("barn", "DE", None)), time.monotonic() + 30
+        command = (str(SOURCES / "overlay/usr/lib/shoal/network"), "start")
+        while not condition():
+            assert time.monotonic() < deadline_s, sh("ip address") + log_tail(self.paths, "network-eth0")
+            wanted = {
+                name: replace(each, command=command, env={**each.env, "PATH": str(self.root / "bin")})
+                for name, each in network_services(self.paths, settings).items()
+                if name.startswith("network-")
+            }
+            self.processes.reconcile(wanted, time.monotonic())
+            for key, _ in self.selector.select(0.05):
+                key.data()
+
+
+def resolver() -> list[str]:
+    return sh("touch /run/shoal/resolv.conf; cat /run/shoal/resolv.conf").splitlines()
+
+
+def follow_the_cable(network: Network) -> None:
+    router = network.plug("eth0", "192.0.2", (50, 50), "domain barn.example")
+    network.until(lambda: "search barn.example" in resolver())
+    network.plug("wlan0", "198.51.100", (50, 50), "search a.example b.example")
+    network.until(lambda: "search barn.example a.example b.example" in resolver())
+    assert resolver()[:2] == ["nameserver 192.0.2.1", "nameserver 198.51.100.1"]
+    assert (network.root / "iw-arguments").read_text() == "dev wlan0 set power_save off\n"
+    assert "dev eth0" in sh("ip route get 203.0.113.200")
+
+    network.unplug("eth0", router)
+    network.until(lambda: "dev wlan0" in sh("ip route get 203.0.113.200"))
+
+    router = network.plug("eth0", "192.0.2", (10, 200), "domain same.example")
+    network.until(lambda: "same.example" in resolver()[-1])
+    assert " 192.0.2.50/24 " in sh("ip address show eth0")
+
+    network.unplug("eth0", router)
+    network.plug("eth0", "203.0.113", (50, 50), "domain other.example")
+    network.until(lambda: "other.example" in resolver()[-1])
+    assert " 203.0.113.50/24 " in sh("ip address show eth0")
+    assert "192.0.2." not in sh("ip address; ip route; cat /run/shoal/resolv.conf")
+
+
+if __name__ == "__main__":
+    assert os.getpid() == 1, "this scenario changes mounts and interfaces, so it needs its own namespaces"
+    follow_the_cable(Network(Path(sys.argv[1])))
