@@ -60,6 +60,8 @@ class Programs:
         command = (str(executable),) if executable.is_file() else (sys.executable, str(directory / "main.py"))
         env = {
             "HOME": str(self._paths.app_data),
+            # lgpio, which gpiozero uses, otherwise creates a pipe in the program's read-only directory.
+            "LG_WD": str(self._paths.app_data),
             "PYTHONPATH": str(directory / ".packages"),
             "PYTHONUNBUFFERED": "1",
         }

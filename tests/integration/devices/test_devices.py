@@ -6,6 +6,7 @@ import logging
 import struct
 from base64 import b64decode, b64encode
 from hashlib import sha256
+from importlib.machinery import ModuleSpec
 from uuid import uuid4
 
 import aiohttp
@@ -13,6 +14,7 @@ import pytest
 import pytest_asyncio
 
 from shoal.devices import log_progress, registry, releases
+from shoal.http.routes.devices import mip
 from shoal.node.node import Dependencies
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import START_US, FakeClock
@@ -308,6 +310,12 @@ async def test_releases_are_checked_and_limited(node, monkeypatch):
     assert await put("b", release("b", 1)) == 400
     await node.call("DELETE", "/v1/mp/releases/a")
     assert await put("b", release("b", 1)) == 200
+
+
+async def test_mip_is_refused_if_the_client_is_installed_without_its_sources(node, monkeypatch):
+    monkeypatch.setattr(mip, "find_spec", lambda name: ModuleSpec(name, None, origin="/none/__init__.pyc"))
+    mip._sources.cache_clear()
+    assert (await node.call("GET", "/mip/package.json")).code == "not-found"
 
 
 @micropython.needs_micropython

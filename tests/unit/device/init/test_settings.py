@@ -12,6 +12,8 @@ from shoal.firmware.provisioning import Credentials, Provisioning, StaticAddress
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal_device.init.clock_floor import save_time, starting_time
 from shoal_device.init.network import addresses, network_services, write_network_files
+from shoal_device.init.problems import Problems
+from shoal_device.init.programs import Programs
 from shoal_device.init.settings import ProgramTokens, configure_store, move_credentials
 from tests.support.fixtures.firmware import LAYOUT, MemoryCard, board_paths
 
@@ -87,6 +89,22 @@ def test_wifi_and_ssh_run_only_if_they_were_provisioned(tmp_path: Path) -> None:
     write_network_files(paths, settings)
     assert "\nssid=220a7d\n" in (paths.run / "wifi.conf").read_text()
     assert (paths.run / "wifi.conf").stat().st_mode & 0o077 == 0
+
+
+def test_a_link_that_comes_back_restarts_the_dhcp_client(tmp_path: Path) -> None:
+    paths, services = board_paths(tmp_path), []
+    (tmp_path / "sys/class/net/eth0/device").mkdir(parents=True)
+    for count in "112":
+        (tmp_path / "sys/class/net/eth0/carrier_up_count").write_text(count)
+        services.append(network_services(paths, Provisioning("a"))["network-eth0"])
+    assert services[0] == services[1] != services[2]
+
+
+def test_lgpio_gets_a_directory_that_the_program_may_write(tmp_path: Path) -> None:
+    paths = board_paths(tmp_path)
+    paths.current_app.mkdir()
+    app = Programs(paths, Provisioning("a"), {}, Problems(print)).services()["app"]
+    assert app.env["LG_WD"] == app.env["HOME"] == str(paths.app_data)
 
 
 def test_only_a_clock_that_is_older_than_the_image_is_set(tmp_path: Path) -> None:

@@ -38,8 +38,8 @@ async def source(call: Call, query: NoQuery) -> web.StreamResponse:
 @cache
 def _sources() -> dict[str, bytes]:
     spec = find_spec(_PACKAGE)
-    if spec is None or spec.origin is None:
-        raise NotFound(f"{_PACKAGE} is not installed on this board: use `shoal mp deploy` instead")
+    if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
+        raise NotFound(f"this board does not have the sources of {_PACKAGE}: use `shoal mp deploy` instead")
     return {file.name: file.read_bytes() for file in sorted(Path(spec.origin).parent.glob("*.py"))}
 
 
