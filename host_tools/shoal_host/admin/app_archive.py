@@ -38,7 +38,18 @@ def pack(directory: Path, python: str, scratch: Path) -> Path:
     if (directory / "requirements.txt").is_file():
         packages = scratch / _PACKAGES
         packages.mkdir()
-        install_wheels(directory / "requirements.txt", python, packages)
+        try:
+            install_wheels(directory / "requirements.txt", python, packages)
+        except Failure as error:
+            if "No matching distribution" in error.detail:
+                error.add_note(
+                    f"a board compiles nothing, so each package needs a wheel for aarch64 and Python {python}; "
+                    "use gpiod instead of RPi.GPIO, and python-periphery instead of spidev"
+                )
+            raise
+        # For a Python that lgpio has no wheel for, pip falls back to an early release that consists of an empty file.
+        if (packages / "lgpio-0.0.0.2.dist-info").exists():
+            raise Failure(f"lgpio has no wheel for Python {python}: require adafruit-lgpio instead", USAGE)
         entries = {name: path for name, path in entries.items() if name.parts[0] != _PACKAGES}
         entries |= {path.relative_to(scratch): path for path in sorted(packages.rglob("*"))}
     file = scratch / "app.zip"

@@ -24,7 +24,9 @@ def unpack_debian(recipe: Recipe, directory: Path) -> None:
         'dpkg-deb --fsys-tarfile "$deb" | tar --list; } >"$1/../packages/${deb##*/}" || exit; done'
     )
     tree = directory / "tree"
-    unpack_packages(recipe.suite, recipe.packages, tree, "--architectures=arm64", f"--extract-hook={describe}")
+    unpack_packages(
+        recipe.suite, recipe.packages, tree, "--architectures=arm64", f"--extract-hook={describe}"
+    )
     # The image's file systems are compressed as a whole, and a board unpacks their formats much faster than XZ.
     for module in list(tree.glob("usr/lib/modules/**/*.ko.xz")):
         module.with_suffix("").write_bytes(lzma.decompress(module.read_bytes()))
@@ -56,7 +58,8 @@ def install_wheels(requirements: Path, python: str, directory: Path, *options: s
     platforms = ["manylinux2014", *(f"manylinux_2_{minor}" for minor in range(17, glibc_minor + 1))]
     run(
         sys.executable,
-        *("-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:"),
+        *("-P", Path(__file__).with_name("board_pip.py"), python),
+        *("install", "--quiet", "--no-compile", "--only-binary=:all:"),
         f"--python-version={python}",
         *(f"--platform={name}_aarch64" for name in platforms),
         *("--target", directory, "--requirement", requirements, *options),
