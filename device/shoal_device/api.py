@@ -80,6 +80,7 @@ class DeviceApi:
             ("POST", "/install"): self._install_bundle,
             ("GET", "/install"): self._update_status,
             ("POST", "/confirm"): self._confirm,
+            ("POST", "/ignore-app"): self._ignore_app,
             ("POST", "/rollback"): self._rollback,
         }
 
@@ -121,6 +122,7 @@ class DeviceApi:
             update=None if updater is None else updater.status(),
             python=f"{sys.version_info.major}.{sys.version_info.minor}",
             app=await asyncio.to_thread(apps.installed, self._paths),
+            compiled_packages=await asyncio.to_thread(apps.compiled_packages, self._paths),
         )
 
     async def _reboot(self, request: Request) -> None:
@@ -151,6 +153,11 @@ class DeviceApi:
     async def _confirm(self, _request: Request) -> UpdateStatus:
         updater, _ = await self._updater()
         await updater.confirm()
+        return updater.status()
+
+    async def _ignore_app(self, _request: Request) -> UpdateStatus:
+        updater, _ = await self._updater()
+        updater.ignore_app()
         return updater.status()
 
     async def _rollback(self, request: Request) -> None:

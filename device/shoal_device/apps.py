@@ -6,10 +6,12 @@ All functions do blocking I/O and may raise OSError. The caller must not make co
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import stat
 import tempfile
 import zlib
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -26,6 +28,7 @@ UNPACKED_BYTES: Final = 1024 * 2**20
 MAX_ENTRIES: Final = 20_000
 _MAX_DEPTH: Final = 32
 _BLOCK_BYTES: Final = 4096
+_EXTENSION: Final = re.compile(r".+\.cpython-3([0-9]+)-.+\.so")
 
 
 def installed(paths: BoardPaths) -> str | None:
@@ -34,6 +37,21 @@ def installed(paths: BoardPaths) -> str | None:
         return paths.current_app.readlink().name.partition("-")[0]
     except FileNotFoundError:
         return None
+
+
+def compiled_packages(paths: BoardPaths) -> dict[str, str]:
+    """Map each of the program's packages that loads in only one version of Python to that version."""
+    return _compiled_packages(paths.current_app.resolve()) if paths.current_app.exists() else {}
+
+
+@lru_cache(maxsize=1)  # each installation has a new directory, whose files never change
+def _compiled_packages(directory: Path) -> dict[str, str]:
+    found = {}
+    for folder, _, names in os.walk(directory):
+        for extension in filter(None, map(_EXTENSION.fullmatch, names)):
+            path = Path(folder, extension[0]).relative_to(directory).as_posix().removeprefix(".packages/")
+            found[path.partition("/")[0].partition(".cpython-")[0]] = f"3.{extension[1]}"
+    return found
 
 
 def install(paths: BoardPaths, archive: Path, sha256: str) -> None:

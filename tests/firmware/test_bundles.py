@@ -69,6 +69,16 @@ def test_a_bundle_holds_both_images_and_needs_only_the_release_key():
     assert "another file" in shoal("image bundle 1.img --keys keys --output 1.img", USAGE)
 
 
+def test_a_bundle_names_the_python_of_its_root_file_system_also_when_signed_again():
+    Path("root/usr/lib/python3.13").mkdir(parents=True)
+    Path("root/usr/lib/python3.13/os.py").touch()
+    run("mksquashfs", "root", "root.img")
+    assert read_bundle(small_bundle(BUNDLE, KEYS, root=Path("root.img").read_bytes())).python == "3.13"
+    shoal("image sign 1.raucb --keys keys")
+    assert read_bundle(BUNDLE).python == "3.13"
+    assert read_bundle(small_bundle(Path("2.raucb"), KEYS)).python is None
+
+
 def test_development_keys_and_other_keys_do_not_mix():
     small_image(Path("development.img"), development_keys())
     small_image(IMAGE, KEYS)

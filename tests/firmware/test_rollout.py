@@ -20,6 +20,7 @@ from msgspec.structs import replace
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Unavailable
+from shoal.firmware.status import ServiceStatus
 from shoal.security.tokens import TokenFile
 from shoal_host.image.deltas import remember_version
 from shoal_host.image.keys import create_keys
@@ -42,6 +43,8 @@ class Fleet:
         ]
         self.boards = [ProcessBoard(place, places, version) for place in places]
         self.token = TokenFile(places[0].data_dir).add("admin")
+        for board in self.boards:
+            board.programs = {"1": ServiceStatus(7, 1, None), "2": ServiceStatus(None, 9, "exit code 1")}
         for place in places[1:]:
             shutil.copytree(places[0].data_dir, place.data_dir, dirs_exist_ok=True)
 
@@ -116,7 +119,7 @@ def test_a_board_is_repaired_through_its_repair_port_and_then_updated_alone(bund
             < output.index("the delta failed")
             < output.index("tries version 2")
         )
-        assert " 0 bytes were sent" in single.ota("push", bundles["2"])
+        assert " 0 bytes were sent" in single.ota("push", bundles["2"], "--ignore-app")
         assert "a runs version 1, and can go back to 2." in single.ota("rollback")
         assert "a runs version 1" in single.ota("confirm")
         assert [version for _, version in single.boots()] == ["storeless", "1", "2", "1"]
@@ -137,7 +140,8 @@ def test_a_rollout_stops_at_the_first_fall_back_and_does_not_try_that_bundle_aga
 def test_a_rolling_update_under_load_loses_no_acknowledged_event(fleet: Fleet, bundles, figure) -> None:
     acknowledged, numbers = {}, count()
     with ThreadPoolExecutor() as pool, fleet.connect() as store:
-        rollout, started_s = pool.submit(fleet.ota, "rollout", bundles["2"], "--watch", 0), time.monotonic()
+        rollout = pool.submit(fleet.ota, "rollout", bundles["2"], "--watch", 0, "--ignore-app")
+        started_s = time.monotonic()
         while not rollout.done():
             with suppress(Unavailable):
                 store.streams.append(

@@ -21,6 +21,8 @@ LEVEL_PREFIX: Final = "feature-level-"
 
 A `meta` section is not used, because RAUC 1.8 refuses to sign one.
 """
+PYTHON_PREFIX: Final = "Python "
+"""The prefix of the firmware's version of Python, which is stored in the manifest's `description` field."""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.
@@ -42,6 +44,7 @@ class Bundle(NamedTuple):
     """The manifest of a firmware bundle.
 
     `feature_level` is the highest feature level (data format version) that the bundled firmware can read.
+    `python` is a version such as `3.13`, or None if the bundle does not name it.
     """
 
     compatible: str
@@ -52,6 +55,7 @@ class Bundle(NamedTuple):
     tree_bytes: int
     salt: bytes
     root_hash: bytes
+    python: str | None = None
 
 
 def read_bundle(path: Path) -> Bundle:
@@ -128,6 +132,7 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
     payload_bytes = signature_offset - tree_bytes
     if payload_bytes <= 0 or payload_bytes % BLOCK_BYTES:
         raise ValueError("its size does not match its manifest")
+    python = re.fullmatch(PYTHON_PREFIX + r"(3\.[0-9]{1,3})", values.get(("[update]", "description"), ""))
     return Bundle(
         compatible=field("update", "compatible", _NAME),
         version=field("update", "version", _NAME),
@@ -142,4 +147,5 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
         tree_bytes=tree_bytes,
         salt=bytes.fromhex(field("bundle", "verity-salt", _DIGEST)),
         root_hash=bytes.fromhex(field("bundle", "verity-hash", _DIGEST)),
+        python=python[1] if python else None,
     )

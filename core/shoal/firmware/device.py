@@ -22,13 +22,15 @@ SLOWEST_RESPONSE_S: Final = 300
 class DeviceStatus(msgspec.Struct, frozen=True):
     """The state of a board. `python` is a version such as `3.11`; `app` is the SHA-256 of the installed program.
 
-    `update` is null if the card cannot be read.
+    `update` is null if the card cannot be read. `compiled_packages` maps each of the program's packages that loads
+    in only one version of Python to that version. It is null if the board's firmware is too old to report this.
     """
 
     system: SystemStatus
     python: str
     app: str | None
     update: UpdateStatus | None
+    compiled_packages: dict[str, str] | None = None
 
 
 class LogQuery(msgspec.Struct, frozen=True):

@@ -12,6 +12,9 @@ from shoal.firmware.release import Release
 REPAIR_PORT: Final = 4592
 """The port on which the agent serves its API directly while a board needs repair."""
 
+CLEAN_EXIT: Final = "exit code 0"
+"""The `last_exit` of a process that ended without an error."""
+
 DataState = Literal["ok", "full", "read-only", "missing"]
 
 

@@ -46,6 +46,7 @@ class UpdateStatus(msgspec.Struct, frozen=True):
     - `trying`: it is running but not yet confirmed, and `waiting_for` says why.
 
     `previous` is the version that a rollback would boot. `failures` lists the latest failures, oldest first.
+    `app_required` is true while the version on trial is kept only if the user's program runs.
     """
 
     phase: Phase
@@ -55,3 +56,4 @@ class UpdateStatus(msgspec.Struct, frozen=True):
     failures: tuple[UpdateFailure, ...]
     percent: int = 0
     waiting_for: str = ""
+    app_required: bool = False

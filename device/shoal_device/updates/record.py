@@ -10,6 +10,13 @@ from shoal.firmware.layout import Slot
 from shoal.firmware.status import CrashNote
 from shoal.firmware.update import Firmware, UpdateFailure
 
+AppState = Literal["unknown", "running", "finishing", "stopped"]
+"""How the user's program behaved before an update.
+
+A `finishing` program ends without an error, and is started again. A `stopped` one keeps failing, or is not installed.
+The state is `unknown` if the previous firmware did not record it.
+"""
+
 
 class Contacts(msgspec.Struct, frozen=True):
     """A board's connectivity. A new version only has to regain the connectivity that the old version had."""
@@ -28,7 +35,7 @@ class Objection(msgspec.Struct, frozen=True):
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """An update in progress. `boot_id`, `contacts` and `last_crash` are recorded just before the trial boot."""
+    """An update in progress. `boot_id`, `contacts`, `app` and `last_crash` are recorded just before the trial boot."""
 
     slot: Slot
     firmware: Firmware
@@ -37,6 +44,7 @@ class Pending(msgspec.Struct, frozen=True):
     contacts: Contacts = Contacts()
     last_crash: CrashNote | None = None
     objection: Objection | None = None
+    app: AppState = "unknown"
 
 
 class UpdateRecord(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from shoal.firmware.layout import Slot
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware, Phase, UpdateFailure, UpdateStatus
 from shoal_device.slots.selector import SlotSelector
-from shoal_device.updates.record import Contacts, Objection, Pending, UpdateRecord
+from shoal_device.updates.record import AppState, Contacts, Objection, Pending, UpdateRecord
 
 KEPT_FAILURES: Final = 10
 KEPT_BANS: Final = 100
@@ -101,14 +101,19 @@ class UpdateSteps:
             )
         self._store(replace(self.record, pending=Pending(self._other, previous, "written")))
 
-    def prepare_restart(self, contacts: Contacts) -> str:
+    def prepare_restart(self, contacts: Contacts, app: AppState = "unknown") -> str:
         """Schedule a trial boot of the newly installed version, if any. Returns the argument for the reboot call."""
         pending, system = self.record.pending, self._system
         if pending is None or self._phase() != "installed":
             return ""
         last_crash = system.crashes[-1] if system.crashes else None
         pending = replace(
-            pending, stage="restarting", boot_id=system.boot_id, contacts=contacts, last_crash=last_crash
+            pending,
+            stage="restarting",
+            boot_id=system.boot_id,
+            contacts=contacts,
+            app=app,
+            last_crash=last_crash,
         )
         self._store(replace(self.record, pending=pending))
         return self._selector.try_once(pending.slot)

@@ -19,6 +19,7 @@ from shoal.system.durable import write_durably
 from shoal_device.logs import log_tail
 from shoal_device.paths import BoardPaths
 from shoal_device.slots.selector import SlotSelector
+from shoal_device.updates.app_check import AppCheck
 from shoal_device.updates.engine import UpdateEngine
 from shoal_device.updates.gate import Gate
 from shoal_device.updates.record import Contacts, Objection, Pending, UpdateRecord
@@ -67,11 +68,17 @@ class Updater:
         self._percent = 0
         self._waiting_for = ""
         self._steady: tuple[object, float] | None = None
+        self._app = AppCheck()
+        self._app_before = "unknown" if steps.record.pending is None else steps.record.pending.app
 
     def status(self) -> UpdateStatus:
         """The state of updates."""
+        app_required = self._steps.on_trial and self._app_before != "stopped"
         return msgspec.structs.replace(
-            self._steps.status(), percent=self._percent, waiting_for=self._waiting_for
+            self._steps.status(),
+            percent=self._percent,
+            waiting_for=self._waiting_for,
+            app_required=app_required,
         )
 
     async def install(self, system: SystemStatus, bundle: Path, wanted: InstallBundle) -> None:
@@ -102,6 +109,12 @@ class Updater:
             if self._steps.on_trial:
                 await self._confirm()
 
+    def ignore_app(self) -> None:
+        """Let the version on trial pass even if the user's program does not run. The other checks still apply."""
+        if not self._steps.on_trial:
+            raise InvalidRequest("the board is not trying a version: send this request after its restart")
+        self._app_before = "stopped"
+
     async def rollback(self, system: SystemStatus) -> None:
         """Restart with the previous version."""
         async with self._exclusive():
@@ -115,6 +128,7 @@ class Updater:
 
     async def advance(self, system: SystemStatus, uptime_s: float) -> None:
         """Write the queued bundle if there is one, or else run the health checks of the version on trial."""
+        self._app.observe(system.services.get("app"), uptime_s)
         async with self._lock:
             if self._to_write is not None:
                 await self._write(system, *self._to_write)
@@ -150,6 +164,9 @@ class Updater:
         pending, store = self._steps.record.pending, system.services.get("store")
         before = Contacts() if pending is None else pending.contacts
         objection = await self._gate.examine(system, before) or await self._examine_engine()
+        culprit = "store"
+        if objection is None:
+            objection, culprit = await self._examine_app(system), "app"
         if objection is not None or self._steady is None or self._steady[0] != store:
             self._steady = None if objection else (store, uptime_s)
         elif uptime_s - self._steady[1] >= STEADY_S:
@@ -162,7 +179,7 @@ class Updater:
             objection.reason if objection else f"The store has to keep working for {STEADY_S} s."
         )
         if objection is not None and uptime_s >= GIVE_UP_S:
-            log = await asyncio.to_thread(log_tail, self._paths, "store")
+            log = await asyncio.to_thread(log_tail, self._paths, culprit)
             await self._fall_back(msgspec.structs.replace(objection, log=log))
 
     async def _examine_engine(self) -> Objection | None:
@@ -174,6 +191,11 @@ class Updater:
                 return Objection(f"This version could not install further updates: {error}", own_fault=True)
             self._engine_works = True
         return None
+
+    async def _examine_app(self, system: SystemStatus) -> Objection | None:
+        """Object if the user's program worked before the update, or may have, and does not work now."""
+        installed = "app" in system.services or await asyncio.to_thread(self._paths.current_app.exists)
+        return self._app.examine(self._app_before) if installed and self._app_before != "stopped" else None
 
     async def _why_unreadable(self, firmware: Firmware | None) -> str | None:
         return await self._gate.why_unreadable(firmware, self.status().running)
@@ -192,8 +214,8 @@ class Updater:
         if reason := await self._why_unreadable(self.status().pending):
             await asyncio.to_thread(self._steps.discard, reason)
             raise InvalidRequest(reason)
-        contacts = await self._gate.contacts(system)
-        await self._request_restart(await asyncio.to_thread(self._steps.prepare_restart, contacts))
+        contacts, app = await self._gate.contacts(system), self._app.state(system.services.get("app"))
+        await self._request_restart(await asyncio.to_thread(self._steps.prepare_restart, contacts, app))
 
     async def _request_restart(self, argument: str) -> None:
         await asyncio.to_thread(write_durably, self._paths.reboot_request, argument.encode())

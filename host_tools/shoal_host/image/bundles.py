@@ -2,10 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from shoal.firmware.bundle import LEVEL_PREFIX, SLOT_CLASSES, Bundle, check_payload, read_bundle
+from shoal.firmware.bundle import (
+    LEVEL_PREFIX,
+    PYTHON_PREFIX,
+    SLOT_CLASSES,
+    Bundle,
+    check_payload,
+    read_bundle,
+)
 from shoal.firmware.release import Extent, ImageManifest, Release
 from shoal_host.image.card_image import read_extent, read_manifest
 from shoal_host.image.certificates import describe_keyring
@@ -26,7 +34,7 @@ def make_bundle(image: Path, keys: Path, output: Path) -> None:
 
     Raises Failure, for example if the image does not trust `keys`. May also raise OSError.
     """
-    require("rauc", "mksquashfs")
+    require("rauc", "mksquashfs", "unsquashfs")
     manifest = read_manifest(card_layout(), image)
     if not read_certificates(keys).trusted_by(manifest.keyring):
         raise Failure(
@@ -91,16 +99,26 @@ def check_signature(bundle: Path, keyring: str) -> None:
 
 def _pack(content: Path, release: Release | Bundle, keys: Path) -> Path:
     """Pack the images in the directory `content` into a signed bundle next to it, and return the bundle's path."""
-    (content / "manifest.raucm").write_text(_manifest(release))
+    (content / "manifest.raucm").write_text(_manifest(release, _python_in(content / "rootfs.img")))
     bundle, signing = content.with_suffix(".raucb"), _signing_options(keys, content.parent)
     # Do not compress the images a second time, which would hide unchanged data from the delta algorithm.
     run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, bundle)
     return bundle
 
 
-def _manifest(release: Release | Bundle) -> str:
+def _python_in(root: Path) -> str | None:
+    """Return the version of Python in a root file system, or None if that is no SquashFS or has no Python."""
+    with root.open("rb") as file:
+        if file.read(4) != b"hsqs":
+            return None
+    found = re.search(r"/usr/lib/python(3\.[0-9]+)/os\.pyc?$", run("unsquashfs", "-ls", root), re.MULTILINE)
+    return found[1] if found else None
+
+
+def _manifest(release: Release | Bundle, python: str | None) -> str:
+    description = f"description={PYTHON_PREFIX}{python}\n" if python else ""
     return (
-        f"[update]\ncompatible={release.compatible}\nversion={release.version}\n"
+        f"[update]\ncompatible={release.compatible}\nversion={release.version}\n{description}"
         f"build={LEVEL_PREFIX}{release.feature_level}\n[bundle]\nformat=verity\n"
     ) + "".join(f"[image.{name}]\nfilename={name}.img\n" for name in SLOT_CLASSES)
 

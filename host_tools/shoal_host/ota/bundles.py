@@ -26,6 +26,7 @@ class BundleFile(NamedTuple):
     sha256: str
     compatible: str
     firmware: Firmware
+    python: str | None = None
 
 
 def open_bundle(path: Path) -> BundleFile:
@@ -37,7 +38,8 @@ def open_bundle(path: Path) -> BundleFile:
             f"{path} cannot be used ({error}): make a bundle with `shoal image bundle`", USAGE
         ) from error
     sha256 = sha256_of(path)
-    return BundleFile(path, sha256, bundle.compatible, Firmware(bundle.version, bundle.feature_level, sha256))
+    firmware = Firmware(bundle.version, bundle.feature_level, sha256)
+    return BundleFile(path, sha256, bundle.compatible, firmware, bundle.python)
 
 
 class Sender:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
 from shoal_host.ota.board import require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
+from shoal_host.ota.compiled_packages import check_packages
 from shoal_host.terminal.exits import USAGE, Failure
 
 
@@ -17,10 +18,13 @@ class Goal:
     `str(goal)` is the same on every machine. All methods may raise Failure.
     """
 
-    def __init__(self, bundles: Sequence[BundleFile], back_to: str | None, *, force: bool) -> None:
+    def __init__(
+        self, bundles: Sequence[BundleFile], back_to: str | None, *, force: bool, ignore_app: bool = False
+    ) -> None:
         self._bundles = {each.compatible: each for each in bundles}
         self.back_to = back_to
         self.force = force
+        self.ignore_app = ignore_app
         if bool(bundles) == bool(back_to) or len(self._bundles) < len(bundles):
             raise Failure("pass either one bundle for each kind of board, or a version with --back-to", USAGE)
 
@@ -54,6 +58,14 @@ class Goal:
         raise Failure(
             f"{status.system.name} does not have version {self.back_to}: roll out its bundle instead", USAGE
         )
+
+    def check_apps(self, boards: Iterable[DeviceStatus]) -> None:
+        """Name the programs that need new packages for the intended firmware, as `check_packages` does."""
+        changes = [
+            (each, self.firmware_for(each), None if self.back_to else self.bundle_for(each).python)
+            for each in boards
+        ]
+        check_packages(changes, ignore_app=self.ignore_app)
 
     def is_reached(self, status: DeviceStatus) -> bool:
         """Return whether the board is running the intended firmware."""

@@ -18,10 +18,11 @@ import msgspec
 import shoal
 from shoal.errors import ShoalError, Unavailable, WrongExpectedVersion
 from shoal.firmware.device import DeviceStatus
+from shoal.firmware.status import CLEAN_EXIT
 from shoal.store.api import Store
 from shoal_host.admin.cluster_client import ClusterClient, open_cluster, views
 from shoal_host.arguments.options import Target
-from shoal_host.ota.board import Board, failure_count, require_no_failure, update_of
+from shoal_host.ota.board import Board, excuse_app, failure_count, require_no_failure, update_of
 from shoal_host.ota.goals import Goal
 from shoal_host.ota.plan import Plan, Restart, claim, read_plan, write_plan
 from shoal_host.ota.planner import Step, in_order, next_step, problems
@@ -100,6 +101,9 @@ class _Rollout:
         try:
             if self.plan.restart is not None:
                 await self._take_over(self.plan.restart, resume=resume)
+            found = await self._healthy()
+            self.goal.check_apps(found.devices.values())
+            await self._step(found)
             while self.plan.state == "running":
                 await self._step(await self._healthy())
         except WrongExpectedVersion:
@@ -130,6 +134,9 @@ class _Rollout:
             try:
                 found = await survey(self.cluster)
                 why = problems(found.members)
+                if self.goal.ignore_app:  # an interrupted command may have left a board on trial
+                    for name, status in found.devices.items():
+                        await excuse_app(self.cluster.device(found.urls[name]), status)
             except Unavailable as error:
                 why = str(error)
             if not why:
@@ -169,7 +176,9 @@ class _Rollout:
             self.narrator.report(f"left out, because they do not run the firmware image: {', '.join(others)}")
 
     def _board(self, found: Survey, name: str) -> Board:
-        return Board(found.devices[name], self.cluster.device(found.urls[name]))
+        return Board(
+            found.devices[name], self.cluster.device(found.urls[name]), ignore_app=self.goal.ignore_app
+        )
 
     async def _restart(self, step: Step, board: Board) -> None:
         begun_s = time.time()  # wall clock, because the monotonic clock stops while a laptop sleeps
@@ -192,6 +201,16 @@ class _Rollout:
             raise Failure(
                 f"{name} or one of its services restarted while running version {version}: see `shoal device status`"
             )
+        if later is not None and not self.goal.ignore_app and _app_began_to_fail(confirmed, later):
+            raise Failure(
+                f"the program on {name} failed while running version {version}: see `shoal app logs`, and then "
+                "roll back, or continue with `shoal ota resume`"
+            )
+
+
+def _app_began_to_fail(earlier: DeviceStatus, later: DeviceStatus) -> bool:
+    before, after = earlier.system.services.get("app"), later.system.services.get("app")
+    return bool(before and after and before.last_exit is None and after.last_exit not in {None, CLEAN_EXIT})
 
 
 def _processes(status: DeviceStatus) -> tuple[object, ...]:

@@ -13,6 +13,7 @@ from shoal_host.admin.cluster_client import ClusterClient, open_cluster
 from shoal_host.arguments.options import DEFAULT_URL, Target
 from shoal_host.ota.board import Board, failure_count, require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
+from shoal_host.ota.compiled_packages import check_packages
 from shoal_host.ota.survey import prepare_restart
 from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 
@@ -28,6 +29,7 @@ class SingleUpdate:
     target: Target
     store_url: str | None
     allow_outage: bool
+    ignore_app: bool = False
 
     async def push(self, bundle: BundleFile, *, force: bool, reboot: bool) -> tuple[DeviceStatus, int]:
         """Install `bundle` on the board. Return the board's final status and the number of bytes sent."""
@@ -38,6 +40,9 @@ class SingleUpdate:
             if update.running == bundle.firmware and (update.phase == "trying" or not force):
                 await board.until_confirmed(bundle.firmware, failure_count(board.status))
                 return board.status, 0
+            check_packages(
+                [(board.status, bundle.firmware, bundle.python)], ignore_app=self.ignore_app or not reboot
+            )
             sent_bytes = await board.install(bundle, force=force)
             if reboot:
                 await self._prepare_restart(board, store_url)
@@ -53,6 +58,8 @@ class SingleUpdate:
                 raise Failure(
                     "the board has no previous version: push the bundle of an earlier one", NOT_FOUND
                 )
+            if update.previous is not None:
+                check_packages([(board.status, update.previous, None)], ignore_app=self.ignore_app)
             await self._prepare_restart(board, store_url)
             await board.restart("/rollback", update.previous)
             return board.status
@@ -65,8 +72,8 @@ class SingleUpdate:
             await cluster.view(url)
         except NotFound:  # no store responded, so `url` is the agent's repair port
             store_url = self.store_url or usual_store_url(url)
-            return Board(status, client, cluster.device(store_url)), store_url
-        return Board(status, client), url
+            return Board(status, client, cluster.device(store_url), ignore_app=self.ignore_app), store_url
+        return Board(status, client, ignore_app=self.ignore_app), url
 
     async def _prepare_restart(self, board: Board, store_url: str) -> None:
         store_runs = board.status.system.store_ready or store_url == self.target.urls[0].rstrip("/")

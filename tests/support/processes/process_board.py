@@ -20,7 +20,7 @@ import msgspec
 from shoal.firmware.blocks import CardFile
 from shoal.firmware.bundle import read_bundle
 from shoal.firmware.environment import decode_environment
-from shoal.firmware.status import CrashNote
+from shoal.firmware.status import CrashNote, ServiceStatus
 from shoal_device import repair
 from shoal_device.board_agent import BoardAgent
 from shoal_device.monitor import Settings
@@ -42,7 +42,7 @@ class ProcessBoard:
     """A simulated board that boots in a loop. It does not boot while `may_boot` is cleared.
 
     `boots` lists the time and firmware version of each boot. The firmware version named "broken" crashes at boot, and
-    the version named "storeless" waits for repair.
+    the version named "storeless" waits for repair. `programs` has the status of the user's program under each version.
     """
 
     def __init__(self, place: Place, places: list[Place], version: str) -> None:
@@ -52,6 +52,7 @@ class ProcessBoard:
         self.may_boot, self.is_down, self._off = threading.Event(), threading.Event(), threading.Event()
         self._shoald = shoald_arguments(place.data_dir, place.listen, cluster_options(place, places))
         self._crashes = ()
+        self.programs: dict[str, ServiceStatus] = {}
         for file in (self.paths.card, self.paths.layout):
             file.parent.mkdir(parents=True)
         self.paths.layout.write_bytes((SOURCES / "layout.toml").read_bytes())
@@ -93,7 +94,12 @@ class ProcessBoard:
         paths.reboot_request.unlink(missing_ok=True)
         release = msgspec.structs.replace(RELEASE, version=version)
         identity = {"name": self.name, "release": release, "slot": slot, "boot_id": str(uuid.uuid4())}
-        publish(paths, **identity, crashes=self._crashes, store_ready=works, repair=not works)
+        services = {"store": ServiceStatus(2, 1, None)}
+        if version in self.programs:
+            services["app"] = self.programs[version]
+        publish(
+            paths, **identity, services=services, crashes=self._crashes, store_ready=works, repair=not works
+        )
         programs = [
             (
                 ("-m", __name__, paths.root, self.name, str(self.repair_port)),

@@ -89,6 +89,63 @@ def test_packing_leaves_out_tools_and_refuses_links_to_the_outside(tmp_path):
         pack(source, "3.11", tmp_path)
 
 
+@pytest.fixture
+def packed_with(tmp_path, monkeypatch):
+    """Pack a program with some requirements, from local wheels, and return the names of its packages."""
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path))
+    needs = 'Requires-Dist: new; python_version == "3.99"\nRequires-Dist: intel; python_version < "3.99"\n'
+    for name, version, more in (
+        ("arm", 1, needs),
+        ("intel", 1, ""),
+        ("new", 1, ""),
+        ("lgpio", "0.0.0.2", ""),
+    ):
+        with ZipFile(tmp_path / f"{name}-{version}-py3-none-any.whl", "w") as wheel:
+            info = f"{name}-{version}.dist-info"
+            wheel.writestr(f"{name}.py", "")
+            wheel.writestr(
+                f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n{more}"
+            )
+            wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr(f"{info}/RECORD", "")
+
+    def names(requirements):
+        (tmp_path / "source").mkdir()
+        (tmp_path / "source/requirements.txt").write_text(requirements)
+        with ZipFile(pack(tmp_path / "source", "3.99", tmp_path)) as packed:
+            return [name.removeprefix(".packages/") for name in packed.namelist() if name.endswith(".py")]
+
+    return names
+
+
+def test_requirements_and_their_dependencies_are_chosen_for_the_board(packed_with):
+    requirements = 'arm; platform_machine == "aarch64"\nintel; platform_machine == "x86_64"\n'
+    assert packed_with(requirements) == ["arm.py", "new.py"]
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(("package", "advice"), [("RPi.GPIO", "gpiod"), ("lgpio", "adafruit-lgpio")])
+def test_a_package_without_a_usable_wheel_is_refused_with_a_replacement(packed_with, package, advice):
+    with pytest.raises(Failure, match=advice):
+        packed_with(package)
+
+
+def test_packages_that_need_one_version_of_python_are_listed(tmp_path):
+    paths, suffix = board_paths(tmp_path), ".cpython-311-aarch64-linux-gnu.so"
+    assert apps.compiled_packages(paths) == {}
+    names = (
+        "main.py",
+        f".packages/numpy/core/a{suffix}",
+        f".packages/_lgpio{suffix}",
+        ".packages/any/a.abi3.so",
+    )
+    apps.install(paths, archive(tmp_path, dict.fromkeys(names, 0o644)), HASH)
+    assert apps.compiled_packages(paths) == {"numpy": "3.11", "_lgpio": "3.11"}
+    apps.install(paths, archive(tmp_path, {"main.py": 0o644}), HASH)
+    assert apps.compiled_packages(paths) == {}
+
+
 def test_a_log_is_followed_through_rotation_and_split_characters(tmp_path):
     paths, text, cursor = board_paths(tmp_path), "", None
     parts = [b"a\xc3", b"\xa4", b"x" * LOG_BYTES, b"end"]

@@ -77,6 +77,7 @@ def test_each_operation_is_complete(method: str, path: str, operation: dict[str,
         "/v1/verify",
         "/v1/device/reboot",
         "/v1/device/confirm",
+        "/v1/device/ignore-app",
         "/v1/device/rollback",
     }
     assert ("requestBody" in operation) is (

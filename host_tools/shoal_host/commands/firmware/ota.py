@@ -52,6 +52,9 @@ _force: Final = click.option(
 _allow_outage: Final = click.option(
     "--allow-outage", is_flag=True, help="Restart a board even if its cluster cannot store events meanwhile."
 )
+_ignore_app: Final = click.option(
+    "--ignore-app", is_flag=True, help="Keep the version even if your own program does not run with it."
+)
 _store_url: Final = click.option(
     "--store-url",
     metavar="URL",
@@ -76,6 +79,7 @@ def ota() -> None:
     help="Only install the update. The same command without this option restarts the board.",
 )
 @_allow_outage
+@_ignore_app
 @_store_url
 @target_options
 def push(*, bundle: Path, force: bool, no_reboot: bool, as_json: bool, **options: Any) -> None:
@@ -84,6 +88,10 @@ def push(*, bundle: Path, force: bool, no_reboot: bool, as_json: bool, **options
     If this machine knows the version that the board runs, only the difference is sent. The exit code is 1 if the board
     falls back to its previous version.
     """
+    if no_reboot and options["ignore_app"]:
+        raise Failure(
+            "--ignore-app takes effect after the restart: pass it when you push without --no-reboot", USAGE
+        )
     started_s, update, file = time.monotonic(), _single(**options), open_bundle(bundle)
     found, sent_bytes = asyncio.run(update.push(file, force=force, reboot=not no_reboot))
     seconds = round(time.monotonic() - started_s, 1)
@@ -94,6 +102,7 @@ def push(*, bundle: Path, force: bool, no_reboot: bool, as_json: bool, **options
 
 @ota.command(epilog="\b\nExamples:\n  shoal ota rollback --url https://barn.local:4589\n")
 @_allow_outage
+@_ignore_app
 @_store_url
 @target_options
 def rollback(*, as_json: bool, **options: Any) -> None:
@@ -101,14 +110,14 @@ def rollback(*, as_json: bool, **options: Any) -> None:
     _show_board(asyncio.run(_single(**options).rollback()), as_json=as_json)
 
 
-def _single(*, target: Target, store_url: str | None, allow_outage: bool) -> SingleUpdate:
+def _single(*, target: Target, store_url: str | None, allow_outage: bool, ignore_app: bool) -> SingleUpdate:
     if len(target.urls) != 1:
         raise Failure(
             "this command is for one board: choose one with --url, or use `shoal ota rollout`", USAGE
         )
     if store_url is not None and not is_node_url(store_url):
         raise Failure("--store-url takes a board's address, such as http://board-1:4589", USAGE)
-    return SingleUpdate(target, store_url, allow_outage)
+    return SingleUpdate(target, store_url, allow_outage, ignore_app)
 
 
 @ota.command(epilog="\b\nExamples:\n  shoal ota confirm --url https://barn.local:4589\n")
@@ -187,7 +196,7 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
         metavar="SECONDS",
         help="How long each updated board must keep running before the next board is updated.",
     )
-    return bundles(back_to(watch(_force(_allow_outage(target_options(command))))))
+    return bundles(back_to(watch(_force(_allow_outage(_ignore_app(target_options(command)))))))
 
 
 @ota.command(
@@ -213,9 +222,15 @@ def resume(**options: Any) -> None:
 
 
 def _roll_out(
-    *, bundles: tuple[Path, ...], back_to: str | None, force: bool, as_json: bool, **options: Any
+    *,
+    bundles: tuple[Path, ...],
+    back_to: str | None,
+    force: bool,
+    ignore_app: bool,
+    as_json: bool,
+    **options: Any,
 ) -> None:
-    goal = Goal([open_bundle(each) for each in bundles], back_to, force=force)
+    goal = Goal([open_bundle(each) for each in bundles], back_to, force=force, ignore_app=ignore_app)
     _show_plan(asyncio.run(roll_out(goal=goal, **options)), as_json=as_json)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from pathlib import Path
 
 import pytest
@@ -21,7 +22,9 @@ from shoal.firmware.device import InstallBundle
 from shoal.firmware.status import ServiceStatus, SystemStatus
 from shoal.firmware.update import TRIAL_S
 from shoal_device.init.health import failed_trial
+from shoal_device.logs import append_log
 from shoal_device.slots.u_boot import UBootSelector
+from shoal_device.updates.app_check import FIRST_RUN_S, LATER_RUN_S
 from shoal_device.updates.engine import SignedBundle
 from shoal_device.updates.fake_engine import FakeEngine
 from shoal_device.updates.gate import Gate
@@ -186,6 +189,87 @@ async def test_a_damaged_record_is_reported_and_stops_no_update(board: Member) -
     await board.boot("A")
     await board.try_new()
     assert "damaged" in board.logged[0]
+
+
+FAILING, RESTARTED = ServiceStatus(None, 9, "exit code 1"), ServiceStatus(8, 9, "exit code 1")
+FINISHED = ServiceStatus(None, 9, "exit code 0")
+
+
+def run_app(board: Member, app: ServiceStatus) -> None:
+    board.system = replace(board.system, services={"store": RUNNING, "app": app})
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [(RUNNING, FAILING), (RUNNING, FINISHED), (FINISHED, FAILING), (RESTARTED, FAILING)]
+)
+async def test_a_version_that_stops_the_program_is_not_kept(board: Member, before, after) -> None:
+    run_app(board, before)
+    await board.at(0, LATER_RUN_S)
+    await board.install("new")
+    await board.at(LATER_RUN_S)
+    await board.boot("B")
+    run_app(board, after)
+    await asyncio.to_thread(append_log, board.paths, "app", b"ImportError")
+    assert await board.at(0, 100, 200, GIVE_UP_S) == "trying"
+    assert board.paths.reboot_request.exists()
+    await board.boot("A")
+    (failure,) = board.updater.status().failures
+    assert ("--ignore-app" in failure.reason, failure.log, failure.banned) == (True, "ImportError", False)
+
+
+async def test_a_program_has_to_keep_running_and_longer_once_it_has_failed(board: Member) -> None:
+    run_app(board, RUNNING)
+    await board.try_new()
+    assert await board.at(0, STEADY_S, FIRST_RUN_S) == "trying"
+    run_app(board, RESTARTED)
+    assert await board.at(30, 30 + FIRST_RUN_S, 29 + LATER_RUN_S, 30 + LATER_RUN_S) == "trying"
+    assert await board.at(30 + LATER_RUN_S + STEADY_S) == "idle"
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [(FAILING, FAILING), (RESTARTED, FAILING), (FINISHED, FINISHED)]
+)
+async def test_a_program_that_does_no_worse_than_before_stops_no_update(board: Member, before, after) -> None:
+    run_app(board, before)
+    await board.try_new()
+    run_app(board, after)
+    assert await board.at(0, STEADY_S) == "idle"
+
+
+async def test_the_program_counts_if_the_previous_version_recorded_nothing_about_it(board: Member) -> None:
+    await board.try_new()
+    record = json.loads(board.paths.update_record.read_bytes())
+    del record["pending"]["app"]
+    board.paths.update_record.write_text(json.dumps(record))
+    await board.boot("B")
+    run_app(board, FAILING)
+    assert await board.at(0, 100, 200) == "trying"
+    assert board.updater.status().app_required
+    run_app(board, RUNNING)
+    assert await board.at(300, 300 + FIRST_RUN_S, 300 + FIRST_RUN_S + STEADY_S) == "idle"
+
+
+async def test_an_installed_program_that_init_does_not_start_counts_until_it_is_removed(
+    board: Member,
+) -> None:
+    run_app(board, RUNNING)
+    await board.try_new()
+    board.paths.current_app.mkdir()
+    assert await board.at(0, 100, 200, services={"store": RUNNING}) == "trying"
+    board.paths.current_app.rmdir()
+    assert await board.at(300, 300 + STEADY_S, services={"store": RUNNING}) == "idle"
+
+
+async def test_ignoring_the_program_skips_no_other_check(board: Member) -> None:
+    run_app(board, RUNNING)
+    with pytest.raises(InvalidRequest, match="not trying"):
+        board.updater.ignore_app()
+    await board.try_new()
+    run_app(board, FAILING)
+    board.updater.ignore_app()
+    assert not board.updater.status().app_required
+    assert await board.at(0, STEADY_S, store_ready=False) == "trying"
+    assert await board.at(100, 100 + STEADY_S) == "idle"
 
 
 def test_init_ends_a_trial_that_the_agent_cannot_conclude() -> None:

@@ -84,5 +84,6 @@ ROUTES: Final[tuple[Route[Any], ...]] = (
     ),
     _route("GET", "/install", "Get the state of updates", UpdateStatus),
     _route("POST", "/confirm", "Confirm the firmware version that is on trial", UpdateStatus),
+    _route("POST", "/ignore-app", "Let the version on trial pass without the user's program", UpdateStatus),
     _route("POST", "/rollback", "Restart with the previous version", status=202, query=RestartQuery),
 )

@@ -1,0 +1,58 @@
+"""Decides whether the user's program works as well under new firmware as it did before."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shoal.firmware.status import CLEAN_EXIT, ServiceStatus
+from shoal_device.updates.record import AppState, Objection
+
+FIRST_RUN_S: Final = 20
+"""How long a program has to run after the boot. On a slow board, even a failing import takes many seconds."""
+LATER_RUN_S: Final = 60
+"""How long a program has to run once it has ended."""
+
+
+class AppCheck:
+    """Watches the user's program during one boot. Times are seconds of uptime."""
+
+    def __init__(self) -> None:
+        self._service: ServiceStatus | None = None
+        self._since_s = self._now_s = 0.0
+
+    def observe(self, service: ServiceStatus | None, now_s: float) -> None:
+        """Record the program's current status. `service` is None if init has not started a program."""
+        if service != self._service:
+            self._service, self._since_s = service, now_s
+        self._now_s = now_s
+
+    def state(self, service: ServiceStatus | None) -> AppState:
+        """Return what the next firmware has to achieve for the program, whose current status is `service`."""
+        if service is None:
+            return "stopped"
+        if service.pid is not None and (service.last_exit is None or self._has_run(service, LATER_RUN_S)):
+            return "running"
+        return "finishing" if service.last_exit == CLEAN_EXIT else "stopped"
+
+    def examine(self, before: AppState) -> Objection | None:
+        """Return a reason not to keep the running firmware, or None.
+
+        The objection never bans the firmware, because the cause may be a loose sensor or the program itself.
+        """
+        service = self._service
+        if service is None:
+            return Objection("Your program has not been started.", own_fault=False)
+        if service.last_exit == CLEAN_EXIT and before != "running":
+            return None
+        if self._has_run(service, FIRST_RUN_S if service.last_exit is None else LATER_RUN_S):
+            return None
+        if service.last_exit is None:
+            return Objection("Your program has to keep running.", own_fault=False)
+        return Objection(
+            f"Your program does not keep running ({service.last_exit}). "
+            "To update anyway, use --ignore-app, and then `shoal app push`.",
+            own_fault=False,
+        )
+
+    def _has_run(self, service: ServiceStatus, seconds: float) -> bool:
+        return service == self._service and service.pid is not None and self._now_s - self._since_s >= seconds
