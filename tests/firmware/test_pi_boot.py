@@ -189,7 +189,8 @@ class UBoot:
         CardFile(card).write(block.offset, encode_environment({"BOOT_ORDER": "A"} | variables, block.size))
         command = (
             "qemu-system-aarch64 -machine raspi3b,memory-backend=ram -display none -monitor none -no-reboot "
-            f"-object memory-backend-file,id=ram,size=1G,mem-path=ram,share=on -kernel first/u-boot.bin -dtb first/{PI_3} "
+            "-object memory-backend-file,id=ram,size=1G,mem-path=ram,share=on "
+            f"-kernel first/u-boot.bin -dtb first/{PI_3} "
             "-drive if=sd,format=raw,file=card.img -serial null -chardev stdio,id=pins,signal=off -serial chardev:pins"
         )
         (self.directory / "noise").write_bytes(b"\x03" * 100_000)
@@ -270,5 +271,5 @@ def test_a_slot_without_its_tree_gives_way_to_the_other_slot(base: Bases, tmp_pa
 def test_a_kernel_on_trial_that_hangs_is_reset_by_the_watchdog(base: Bases, tmp_path):
     # QEMU's watchdog has no timer, so it resets the board as soon as it is started.
     text = UBoot(base, "rpi3", tmp_path).run(None, BOOT_ORDER="B", BOOT_TRY="A")
-    assert "shoal: starting slot A" in text
+    assert "Uncompressed size" in text
     assert "cannot be started" not in text

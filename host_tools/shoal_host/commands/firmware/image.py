@@ -49,7 +49,7 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
 
 
 @image.command(
-    epilog="\b\nExamples:\n  shoal image build --board rpi4\n  shoal image build --board rpi4 --enable 1-wire --enable ds3231"
+    epilog="\b\nExamples:\n  shoal image build --board rpi4\n  shoal image build --board rpi4 --enable 1-wire"
 )
 @click.option("--board", type=click.Choice(list(recipe().boards)), required=True, help="The kind of board.")
 @click.option(
