@@ -32,7 +32,7 @@ shoald.discovery.methods = ["static"]
 
 
 @pytest.fixture
-def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> EmulatedBoard:
+def board(tmp_path: Path) -> EmulatedBoard:
     """A cluster of one board with HTTPS, as `shoal flash` of the release makes it."""
     try:
         release = build("b6116b1")
@@ -52,7 +52,7 @@ def board(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> EmulatedBoard:
     settings = replace(read_record(card, block, Provisioning), mqtt_password="correct horse")
     card.write(block.offset, encode_record(settings, block))
     variables = json.loads(flashed)["environment"]
-    monkeypatch.setenv("SHOAL_CA_FILE", variables["SHOAL_CA_FILE"])
+    made.ca_file = variables["SHOAL_CA_FILE"]
     made.url = made.url.replace("http:", "https:")
     made.token = Path(variables["SHOAL_TOKEN_FILE"]).read_text().strip()
     return made

@@ -54,6 +54,7 @@ class EmulatedBoard:
         self.token, kept = make_token("admin")
         self.ports = dict(zip((4589, REPAIR_PORT, 22), free_ports(3), strict=True))
         self.url = f"http://127.0.0.1:{self.ports[4589]}"
+        self.ca_file: str | None = None
         self.messages: list[str] = []
         self._seen = 0
         copy_to_card(image, self.card)
@@ -80,10 +81,11 @@ class EmulatedBoard:
         return until(find, lambda: self.machine.console.read_text(errors="replace")[-4000:])
 
     def connect(self, timeout_ms: int = 60_000):
-        return shoal.sync.connect(self.url, token=self.token, timeout_ms=timeout_ms)
+        return shoal.sync.connect(self.url, token=self.token, ca_file=self.ca_file, timeout_ms=timeout_ms)
 
     def shoal(self, *arguments: object, **options: Any) -> str:
-        return shoal_command(*arguments, "--url", self.url, "--token", self.token, **options)
+        trust = ("--ca-file", self.ca_file) if self.ca_file else ()
+        return shoal_command(*arguments, "--url", self.url, "--token", self.token, *trust, **options)
 
     def ssh(self, command: str) -> str:
         """Run a command on the board. Its host key must stay the same for the life of the card."""
