@@ -13,7 +13,7 @@ import { RANGES, rangeLinks } from "../ranges.js";
 import { fieldCharts, fittingRange } from "../sensors.js";
 import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
 
-const PAGE_STREAMS = 24;
+const PAGE_STREAMS = 12;
 const MOST_REQUESTS = 10;
 const CARD_CHARTS = 4;
 
@@ -30,13 +30,13 @@ function remember(name, value) {
 export async function nowView(parameters, signal) {
 	if (RANGES.has(parameters.range)) remember("range", parameters.range);
 	const chosen = [parameters.range, remembered("range")].find((name) => RANGES.has(name));
-	const [page, board] = await Promise.all([readSensors(parameters), findBoard(parameters.board)]);
-	const range = chosen ?? fittingRange(page.streams.length ? page.streams : board.boards);
+	const page = await readSensors(parameters);
+	const range = chosen ?? fittingRange(page.streams.length ? page.streams : (await findBoard()).boards);
 	const rangeMs = RANGES.get(range);
 	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
 	const shared = dashboard(rangeMs, () => load(), signal);
 	const sensors = sensorCards(rangeMs);
-	const own = boardSection(board, rangeMs, parameters, () => load());
+	const own = boardSection(rangeMs, parameters, () => load());
 	const load = keepLive(() => [...shared.charts, ...sensors.charts(), ...own.charts()], signal);
 	const [ranges, errors, paging] = [row(), stack(), stack()];
 
@@ -63,9 +63,10 @@ export async function nowView(parameters, signal) {
 	});
 	// On a busy store, these reads take about a tenth of the time at most.
 	const refresh = coalesced(async () => {
+		await pause(1000);
 		const startedMs = performance.now();
 		await update();
-		await pause(1000 + Math.min(10 * (performance.now() - startedMs), 10_000));
+		await pause(Math.min(10 * (performance.now() - startedMs), 10_000));
 	});
 	onEvents(signal, ({ events, gap }) => (gap || own.waits() || events.some((each) => !isReading(each))) && refresh());
 
@@ -76,6 +77,7 @@ export async function nowView(parameters, signal) {
 	}
 
 	show(page);
+	load().then(update); // the board's section is last, so it waits for the sensors' charts
 	const label = "Search streams";
 	const search = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
 	return [heading("Now", h("input", search), ranges), shared.element, errors, sensors.element, paging, own.element];
@@ -85,7 +87,7 @@ export async function nowView(parameters, signal) {
 async function readSensors({ search, after: next }) {
 	const streams = [];
 	for (let requests = 0; requests < MOST_REQUESTS && streams.length < PAGE_STREAMS; requests++) {
-		const query = { search, after: next, with_values: true, limit: requests ? 100 : PAGE_STREAMS + 1 };
+		const query = { search, after: next, with_values: true, limit: requests ? 100 : PAGE_STREAMS + 4 };
 		const page = await get(inStore("latest"), { ...query, consistency: "local" });
 		streams.push(...page.streams.filter((each) => !isAgents(each)));
 		next = page.next;
@@ -140,9 +142,9 @@ function describePage({ streams, next }, parameters) {
 }
 
 /** The board's own charts, in a section that can be closed. It calls `load` when it is opened. */
-function boardSection(board, rangeMs, parameters, load) {
-	const content = stack();
-	let charts = [];
+function boardSection(rangeMs, parameters, load) {
+	const content = stack(hint("Loading…"));
+	let [charts, known] = [[], -1];
 	function ontoggle() {
 		remember("board", element.open ? "open" : "closed");
 		if (element.open) load();
@@ -163,13 +165,12 @@ function boardSection(board, rangeMs, parameters, load) {
 		);
 	}
 	// Two readings are needed to know the interval, and so the rates.
-	const waits = () => board.readings.length < 2;
+	const waits = () => known < 2;
 	async function update() {
 		if (!waits()) return;
 		const found = await findBoard(parameters.board);
-		if (found.readings.length > board.readings.length) content.replaceChildren(build(found));
-		board = found;
+		if (found.readings.length > known) content.replaceChildren(build(found));
+		known = found.readings.length;
 	}
-	content.append(build(board));
 	return { element, waits, update, charts: () => (element.open ? charts : []) };
 }
