@@ -86,7 +86,7 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
 
         (tmp_path / "program").mkdir()
         (tmp_path / "program/main.py").write_text("import signal\nsignal.pause()\n")
-        board.shoal("app", "push", tmp_path / "program", "--watch", 1)
+        board.shoal("app", "push", tmp_path / "program", "--watch", 3)
 
         started_s = time.monotonic()
         board.shoal("ota", "push", tmp_path / "1.raucb")
