@@ -12,6 +12,7 @@ import pytest
 from shoal.firmware.blocks import CardFile
 from shoal_host.image.card_image import sha256_of
 from shoal_host.image.programs import run
+from shoal_host.image.sources import recipe
 from shoal_host.qemu.cards import copy_to_card
 from shoal_host.qemu.machine import bootloader_file
 from tests.support.fixtures.firmware import LAYOUT
@@ -30,9 +31,17 @@ def test_the_same_inputs_give_the_same_image(image: Path, tmp_path: Path, figure
 
 def test_the_sbom_lists_what_is_in_the_image_and_nothing_else(image: Path) -> None:
     names = {each["name"] for each in json.loads(image.with_suffix(".sbom.json").read_text())["components"]}
-    assert {"shoal", "aiohttp", "libc6", "rauc", "chrony", "u-boot-qemu"} <= names
+    assert {"shoal", "aiohttp", "libc6", "rauc", "chrony", "u-boot-qemu", "uvloop", "backports.zstd"} <= names
     assert any(name.startswith("linux-image-") for name in names)
     assert not {"perl", "systemd", "raspi-firmware"} & names
+
+
+def test_every_module_has_bytecode_for_the_python_of_the_image(image: Path) -> None:
+    files = set(run("unsquashfs", "-offset", LAYOUT.root("A").offset, "-ls", image).splitlines())
+    modules = [Path(file) for file in files if file.endswith(".py")]
+    tag = f"cpython-{recipe().python.replace('.', '')}"
+    assert len(modules) > 1000
+    assert [each for each in modules if f"{each.parent}/__pycache__/{each.stem}.{tag}.pyc" not in files] == []
 
 
 def test_damaged_truncated_and_foreign_images_are_reported(image: Path, tmp_path: Path) -> None:
@@ -53,20 +62,23 @@ def test_damaged_truncated_and_foreign_images_are_reported(image: Path, tmp_path
 def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_path: Path) -> None:
     shoal_command("image", "build", "--board", board, cwd=tmp_path)
     files = run("unsquashfs", "-offset", LAYOUT.root("A").offset, "-ls", tmp_path / f"build/{board}.img")
-    for name in ("/wpa_supplicant", "/brcmfmac.ko", "-sdio.bin", "/regulatory.db"):
+    for name in ("/wpa_supplicant", "/iw", "/brcmfmac.ko", "/brcmfmac-wcc.ko", "-sdio.bin", "/regulatory.db"):
         assert f"{name}\n" in files
 
 
 @pytest.mark.soak
 def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: Path) -> None:
-    shoal_command("image", "build", "--board", "rpi3", cwd=tmp_path)
+    enabled = ("--enable=spi", "--enable=1-wire", "--enable=pwm")
+    shoal_command("image", "build", "--board", "rpi3", *enabled, cwd=tmp_path)
     board = EmulatedBoard(tmp_path / "build/rpi3.img", tmp_path)
     # QEMU does not run the Raspberry Pi's firmware, so U-Boot and the device tree are passed in. UART 1 is the console.
     u_boot, tree = (bootloader_file(board.card, name) for name in ("u-boot.bin", "bcm2837-rpi-3-b.dtb"))
-    # QEMU's watchdog has no timer, so starting it resets the board at once. Hide the watchdog in the device tree.
-    (tmp_path / tree).write_bytes(
-        (tmp_path / tree).read_bytes().replace(b"brcm,bcm2835-pm", b"none,bcm2835-pm")
-    )
+    # QEMU's watchdog has no timer, so starting it resets the board at once. Hide the watchdog in the slot's tree.
+    slot, name = f"{board.card}@@{LAYOUT.boot('A').offset}", "::bcm2837-rpi-3-b.dtb"
+    changed, unchecked = tmp_path / "slot.dtb", {"MTOOLS_SKIP_CHECK": "1"}
+    run("mcopy", "-i", slot, name, changed, env=unchecked)
+    changed.write_bytes(changed.read_bytes().replace(b"brcm,bcm2835-pm", b"none,bcm2835-pm"))
+    run("mcopy", "-o", "-i", slot, changed, name, env=unchecked)
     card = f"if=sd,format=raw,file={board.card.name}"
     board.power_on(
         ["-machine", "raspi3b", "-kernel", u_boot, "-dtb", tree, "-drive", card, "-serial", "null"]
