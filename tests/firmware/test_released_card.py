@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from msgspec.structs import replace
 from shoal import ANY_VERSION, NewEvent
 from shoal.firmware.blocks import CardFile, encode_record, read_record
 from shoal.firmware.provisioning import Provisioning
+from shoal_host.qemu.cards import CARD_BYTES
 from tests.support.fixtures.firmware import LAYOUT
 from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
 from tests.support.released.build import NoHistory, build, environ_of
@@ -47,6 +49,7 @@ def board(tmp_path: Path) -> EmulatedBoard:
     made = EmulatedBoard(tmp_path / "0.img", tmp_path)
     (tmp_path / "barn.toml").write_text(SETTINGS.format(port=made.ports[4589]))
     flashed = shoal_command("flash", "0.img", made.card, "--provision", "barn.toml", "--yes", "--json", **old)
+    os.truncate(made.card, CARD_BYTES)
     # The release ignores this setting, and today's firmware starts a broker for it.
     card, block = CardFile(made.card), LAYOUT.blocks["provisioning"]
     settings = replace(read_record(card, block, Provisioning), mqtt_password="correct horse")
