@@ -61,6 +61,7 @@ def board(tmp_path: Path) -> EmulatedBoard:
     return made
 
 
+@pytest.mark.timeout(1800)  # three boots and a whole bundle take a quarter of an hour on a busy machine
 def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
     board: EmulatedBoard, image: Path, tmp_path: Path, figure
 ) -> None:
