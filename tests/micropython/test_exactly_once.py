@@ -50,18 +50,19 @@ class Sensor:
         command = micropython.command("-c", f"import counting; counting.count_until_killed({run})")
         environ = micropython.environment(self.library)
         with subprocess.Popen(command, cwd=self.flash, env=environ, stdout=subprocess.PIPE) as process:
+            counts = (line for line in process.stdout if not line.startswith(b"shoal:"))  # not its errors
 
             def wait(events: int) -> None:
                 wanted = durable.setdefault(run, 0) + events
                 pending = 0
                 while durable[run] - pending < wanted:
-                    durable[run], pending = map(int, process.stdout.readline().split())
+                    durable[run], pending = map(int, next(counts).split())
 
             try:
                 yield wait
             finally:
                 process.kill()
-            durable[run] += 5 * process.stdout.read().count(b"\n")
+            durable[run] += 5 * sum(line.endswith(b"\n") for line in counts)
 
     def stored(self, event_type: str = "counted") -> list:
         found, first = [], 0

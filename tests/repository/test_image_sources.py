@@ -25,4 +25,5 @@ def test_an_image_has_all_that_shoald_needs_in_the_tested_versions() -> None:
         if each.marker is None or each.marker.evaluate({"extra": "", "python_version": recipe().python}):
             needed.add(canonicalize_name(each.name))
             waiting += requires(each.name) or []
-    assert {canonicalize_name(Requirement(pin).name) for pin in pins} == needed
+    # The packages declare typing-extensions only for older versions of Python.
+    assert {canonicalize_name(Requirement(pin).name) for pin in pins} == needed | {"typing-extensions"}

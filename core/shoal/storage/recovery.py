@@ -288,17 +288,14 @@ def open_storage(
         journal.close()
         raise
     notes += [*engine.notes, *_notes_of_level(journal, engine)]
+    return _opened(journal, engine, notes, witness=witness, rebuilding=rebuilding)
+
+
+def _opened(journal: Journal, engine: Engine, notes: list[str], *, witness: bool, rebuilding: bool) -> Opened:
+    """Describe a recovered data directory, with what the node needs to know about its newest events."""
     last_event_us = max((store.last_event_us for store in engine.stores.values()), default=0)
     uuids = {name: store.greatest_uuid() for name, store in engine.stores.items()}
-    return Opened(
-        journal,
-        engine,
-        notes,
-        witness=witness,
-        rebuilding=rebuilding,
-        last_event_us=last_event_us,
-        greatest_uuids=uuids,
-    )
+    return Opened(journal, engine, notes, witness, rebuilding, last_event_us, uuids)
 
 
 def _remove_interrupted_copy(files: Files, places: Places, generation: str, journal: Journal) -> None:

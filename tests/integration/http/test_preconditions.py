@@ -165,7 +165,9 @@ async def test_every_get_route_supports_head_without_side_effects(served: Served
 async def test_a_negotiated_response_has_vary_accept(served: Served, route: Any) -> None:
     """Errors have the header too, so that a cache never serves one format to a client that requested another."""
     served.subscriptions.events = []
-    reply = await served.http.call(route.method, path_of(route), headers=CBOR)
+    # The store in memory cannot serve these two reads, so they end while they wait for a position.
+    query = "?wait_for=9&wait_ms=0" if named(route) in {"GET /latest", "GET /dashboard"} else ""
+    reply = await served.http.call(route.method, path_of(route) + query, headers=CBOR)
     assert reply.headers["Vary"] == "Accept"
 
 

@@ -5,8 +5,11 @@ import select
 import signal
 import subprocess
 import threading
+import time
 import tty
 from contextlib import contextmanager
+
+import psutil
 
 from tests.support.fixtures.micropython import command
 
@@ -70,6 +73,9 @@ def serial_port(flash, to_device=bytes, to_host=bytes, *, running=False):
                     data = carry(os.read(source, 4096))
                     if running and b"\x03" in data:  # as a board's serial driver does for Ctrl-C
                         running = False
+                        # Unlike a chip, the unix port also interrupts a garbage collection, and then crashes.
+                        while psutil.Process(process.pid).status() == psutil.STATUS_RUNNING:
+                            time.sleep(0.001)
                         process.send_signal(signal.SIGINT)
                         _read_until(device, b">>> ")
                     os.write(destination, data)
