@@ -36,7 +36,8 @@ async def install(device: "Device", state: "slots.State", version: int) -> None:
         for name, (size, digest) in wanted.items():
             path = slot + "/" + name
             # A missing file gives b"", and comparing that with a string prints a warning on an ESP32.
-            if (files.retry(_hash, path) or "") != digest:
+            found = files.retry(_hash, path)
+            if not found or found != digest:
                 await _download(device, version, name, size, path)
                 _require(_hash(path) == digest, "hash")
     except OSError as error:
