@@ -37,7 +37,7 @@ def free_block() -> str:
     while True:
         (port,) = free_ports(1)
         taken = {connection.laddr.port for connection in psutil.net_connections("tcp") if connection.laddr}
-        if port < 65_000 and not taken & {port, port + 1, port + 2, port + 100, port + 101, port + 102}:
+        if port < 65_000 and not taken & {port + 1, port + 2, port + 100, port + 101, port + 102}:
             return f"127.0.0.1:{port}"
 
 
