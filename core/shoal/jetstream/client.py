@@ -25,7 +25,7 @@ class Refused(errors.Error):
 
 
 class _Socket(TcpTransport):
-    """Closes at once. nats-py would wait for ever after a failed TLS handshake, and for a frozen server."""
+    """Closes at once. nats-py would wait forever after a failed TLS handshake, and for a frozen server."""
 
     def __bool__(self) -> bool:
         return True  # Otherwise nats-py replaces it before the first connection.
@@ -74,7 +74,7 @@ class CheckingClient(Client):
     async def _connect_to_server(self, s: Srv) -> None:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
-            raise asyncio.CancelledError  # Python 3.11's `wait_for` can lose it, and nats-py would try for ever.
+            raise asyncio.CancelledError  # Python 3.11's `wait_for` can lose it, and nats-py would try forever.
         self._socket.close()  # nats-py leaves the socket of a failed handshake open.
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)

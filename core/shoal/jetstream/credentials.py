@@ -24,7 +24,7 @@ class UserKey:
                 content = file.read(1024 * 1024)
         except OSError as error:
             raise ConfigError(setting, f"{path} cannot be read: {error.strerror}") from error
-        # The parser of nats-py loops for ever on a file without a JWT, and fails on Windows line ends.
+        # The parser of nats-py loops forever on a file without a JWT, and fails on Windows line ends.
         seed = re.search(rb"^\s*(SU[A-Z2-7]{56})\s*$", content, re.MULTILINE)
         jwt = re.search(rb"eyJ[\w-]+\.[\w-]+\.[\w-]+", content)
         if seed is None:

@@ -208,7 +208,7 @@ class JetStreamDriver:
 
     @property
     def commit_index(self) -> int:
-        """The index of the last entry that was delivered. JetStream has made it durable for every node."""
+        """The index of the last entry that was delivered. JetStream has made it durable forevery node."""
         return self._log.replay.index
 
     durable_index = replicated_index = commit_index

@@ -1,6 +1,6 @@
 """Stores files in the cluster's bucket, in the standard format of the NATS object store.
 
-nats-py's own object store waits for each chunk when it writes. It reads through a consumer, and waits for ever if the
+nats-py's own object store waits for each chunk when it writes. It reads through a consumer, and waits forever if the
 object is deleted meanwhile. This module sends several chunks at once, and reads by direct get.
 """
 
