@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import islice
@@ -112,7 +113,7 @@ def rows(table: str, *, count: int, offset: int, store: str, data_dir: Path, as_
     with _opened(data_dir, store) as database:
         if table not in {*database.table_names(), "events"}:
             raise NotFound(f"there is no table {table!r}; `shoal db tables` lists them")
-        sql = f'SELECT * FROM "{table}" LIMIT {count} OFFSET {offset}'  # noqa: S608 - the name was checked above
+        sql = f'SELECT * FROM "{table}" LIMIT -1 OFFSET {offset}'  # noqa: S608 - the name was checked above
         _show(database, sql, count, as_json=as_json)
 
 
@@ -140,14 +141,25 @@ def _show(database: Database, sql: str, count: int, *, as_json: bool) -> None:
     cursor = database.execute(sql)
     if cursor.description is None:
         raise click.UsageError("that is not a query: use a statement that returns rows, such as SELECT")
-    names = [column[0] for column in cursor.description]
-    found: list[dict[str, Any]] = [dict(zip(names, row, strict=True)) for row in islice(cursor, count)]
+    names = _unique([column[0] for column in cursor.description])
+    found = [dict(zip(names, row, strict=True)) for row in islice(cursor, min(count, sys.maxsize))]
     if as_json:
         print_json({"rows": [_jsonable(row) for row in found]})
     elif found:
-        print_table(tuple(found[0]), (tuple(row.values()) for row in found))
+        print_table(names, (tuple(row.values()) for row in found))
     else:
         note("no rows")
+    if cursor.fetchone() is not None:
+        note(f"there are more rows than these {count:,}: pass a larger --count")
+
+
+def _unique(names: list[str]) -> list[str]:
+    """Number repeated column names, as in `id` and `id:1`, so that no column hides another."""
+    unique: list[str] = []
+    for name in names:
+        numbered = (f"{name}:{number}" for number in range(1, len(names) + 1))
+        unique.append(next(new for new in numbered if new not in names + unique) if name in unique else name)
+    return unique
 
 
 def _jsonable(row: dict[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import sqlite3
 import subprocess
@@ -55,3 +56,16 @@ async def test_ctrl_c_ends_an_endless_query(data_dir: Path) -> None:
         finally:
             process.kill()
     assert (process.returncode, out, err) == (130, b"", b"")
+
+
+def test_columns_with_the_same_name_are_all_shown(data_dir: Path) -> None:
+    query = ("db", "query", 'SELECT 1 AS id, 2 AS id, 3 AS "id:1"', "--data-dir", str(data_dir))
+    assert run(*query).stdout.splitlines()[1] == "1\t2\t3"
+    assert json.loads(run(*query, "--json").stdout) == {"rows": [{"id": 1, "id:2": 2, "id:1": 3}]}
+
+
+@pytest.mark.parametrize(("count", "is_cut"), [(1, True), (2, False), (10**30, False)])
+def test_a_result_that_is_cut_short_says_so(data_dir: Path, count: int, *, is_cut: bool) -> None:
+    result = run("db", "query", "VALUES (1), (2)", "--count", str(count), "--data-dir", str(data_dir))
+    assert len(result.stdout.splitlines()) == 1 + min(count, 2)
+    assert ("there are more rows" in result.stderr) is is_cut
