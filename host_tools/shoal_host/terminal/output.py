@@ -10,7 +10,7 @@ import shutil
 import sys
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +19,8 @@ import click
 from shoal.base.text import escape_controls, escape_lines
 from shoal.errors import ShoalError
 from shoal.model.event_json import printed_payload
-from shoal.types import CBOR, JSON, Appended, Event
+from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
+from shoal.types import CBOR, JSON, Appended, Event, timestamp
 from shoal_host.terminal.exits import json_document, one_line, visible
 
 
@@ -58,7 +59,12 @@ def brief_payload(raw: bytes, content_type: str | None) -> str:
 
 def local_time(epoch_us: int) -> str:
     """Format `epoch_us` as a local date and time, to the millisecond."""
-    return datetime.fromtimestamp(epoch_us / 1_000_000).astimezone().isoformat(" ", "milliseconds")[:23]
+    seconds, microseconds = divmod(epoch_us, 1_000_000)
+    try:
+        when = datetime.fromtimestamp(seconds, UTC).astimezone().replace(microsecond=microseconds)
+    except (ValueError, OverflowError):  # in this time zone, the time is outside the years 1 to 9999
+        return timestamp(min(max(epoch_us, EARLIEST_US), LATEST_US))
+    return when.isoformat(" ", "milliseconds")[:23]
 
 
 def print_event(event: Event) -> None:

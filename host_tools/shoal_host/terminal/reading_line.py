@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from datetime import datetime
 from math import ceil
 from typing import Any, Final
 
 from shoal.types import Event
+from shoal_host.terminal.output import local_time
 
 _UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 
@@ -15,9 +15,8 @@ _UNITS: Final = ("B", "kB", "MB", "GB", "TB")
 def reading_line(event: Event) -> str:
     """Format a `board_measured` event as one line, omitting any missing fields."""
     data = event.data if isinstance(event.data, dict) else {}
-    when = datetime.fromtimestamp(event.clock_us / 1_000_000).astimezone()
     parts = (
-        f"{when:%H:%M:%S}",
+        local_time(event.clock_us)[11:19],
         f"#{event.version}",
         _with(data, "cpu_percent", "cpu {:.0f} %"),
         _with(data, "load_1m", "load {:.2f}"),
