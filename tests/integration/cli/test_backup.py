@@ -129,7 +129,8 @@ async def test_the_next_node_is_asked_when_one_is_unavailable(tmp_path: Path) ->
     assert code == 0, output
 
 
-async def test_ctrl_c_leaves_nothing(tmp_path: Path) -> None:
+@pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
+async def test_a_signal_leaves_nothing(tmp_path: Path, ending: signal.Signals) -> None:
     async def stalls(request: web.BaseRequest) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
@@ -146,7 +147,7 @@ async def test_ctrl_c_leaves_nothing(tmp_path: Path) -> None:
         async with asyncio.timeout(60):
             while not any(path.stat().st_size for path in tmp_path.iterdir()):  # noqa: ASYNC110 - polls a file
                 await asyncio.sleep(0.01)
-        process.send_signal(signal.SIGINT)
+        process.send_signal(ending)
         _, err = await process.communicate()
     assert (process.returncode, err) == (130, b"")
     assert list(tmp_path.iterdir()) == []

@@ -16,6 +16,7 @@ from shoal_host.terminal.atomic_file import new_file, unwritable
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
 from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import LongWork
+from shoal_host.terminal.signals import run_until_signalled
 
 
 @click.command(
@@ -46,7 +47,7 @@ def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_js
     if after is not None:
         params["since"] = _since(after)
     with LongWork("backing up", in_bytes=True) as work, new_file(file) as content:
-        digest = asyncio.run(_download(target, params, file, content, work))
+        digest = run_until_signalled(_download(target, params, file, content, work))
     if as_json:
         print_json({"file": str(file), "bytes": work.done, "sha256": digest})
     else:
