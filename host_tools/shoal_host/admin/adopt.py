@@ -298,6 +298,8 @@ async def _make_store(target: Target, name: str) -> None:
 
 
 def _move_aside(data_dir: Path) -> Path:
+    if data_dir.name in {"", ".."}:  # a directory cannot be renamed as `.` or `..`
+        data_dir = data_dir.resolve()
     number = 1
     while (aside := data_dir.with_name(f"{data_dir.name}.adopted-{number}")).exists():
         number += 1

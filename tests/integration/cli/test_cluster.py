@@ -394,6 +394,18 @@ async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: 
     assert len((await leader.http.call("GET", "/v1/stores/other/streams/o")).json["events"]) == 1
 
 
+async def test_the_current_directory_is_adopted(
+    cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
+    async with running_node(tmp_path / "alone") as node:
+        await node.append("s", 1)
+    leader = await cluster.grow(1)
+    monkeypatch.chdir(tmp_path / "alone")
+    result = await shoal("cluster", "add", "n2", "--adopt", ".", "--url", leader.http.url, code=4)
+    assert f"was moved to {tmp_path / 'alone.adopted-1'}" in result.stderr
+
+
 async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:
