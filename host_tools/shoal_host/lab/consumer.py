@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any, Final
 
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, Unavailable
 from shoal.testing.history import DRAIN
 from shoal_host.lab.calls import Call, Caller, placed_event
 
@@ -71,11 +72,22 @@ class Consumer:
             ack.end("applied")
 
 
-async def drain(caller: Caller) -> None:
-    """Consume the remaining events after all faults have been healed."""
+async def drain(caller: Caller, retry_s: float) -> None:
+    """Consume the remaining events after all faults have been healed.
+
+    Raises Unavailable if every pull fails for `retry_s` seconds.
+    """
     consumer = Consumer(caller)
-    while await consumer.take():
-        pass
+    deadline_s = time.monotonic() + retry_s
+    while (events := await consumer.take()) != []:
+        if events is not None:
+            deadline_s = time.monotonic() + retry_s
+        elif time.monotonic() >= deadline_s:
+            raise Unavailable(
+                f"the subscription delivered nothing for {retry_s:g} s after all faults were healed"
+            )
+        else:
+            await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
 
 async def _try_send(call: Call, method: str, path: str, body: dict[str, Any]) -> dict[str, Any] | None:

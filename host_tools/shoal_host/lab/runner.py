@@ -112,7 +112,10 @@ async def _run_episodes(
 async def _record_final_state(cluster: LabCluster, plan_: Plan, recorder: Recorder) -> None:
     """Read the store's final contents and drain its subscription."""
     final, differences = await read_final(cluster.nodes)
-    await drain_all(plan_.seed, cluster.nodes, recorder)
+    try:
+        await drain_all(plan_.seed, cluster.nodes, recorder)
+    except Unavailable as error:  # the other checks are still valid
+        recorder.add(Found(str(error)))
     for what in differences:
         recorder.add(Found(what))
     for event in final:

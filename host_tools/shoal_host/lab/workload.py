@@ -207,7 +207,7 @@ class Workload:
 
 
 async def drain_all(seed: int, nodes: Sequence[LabNode], recorder: Recorder) -> None:
-    """Consume the events that the subscription has not delivered yet."""
+    """Consume the events that the subscription has not delivered yet. Raises Unavailable."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DRAIN_S)) as session:
         rng = random.Random(f"{seed} {DRAIN}")  # noqa: S311 - the same seed must give the same choices
-        await drain(Caller(DRAIN, rng, nodes, recorder, session))
+        await drain(Caller(DRAIN, rng, nodes, recorder, session), DRAIN_S)
