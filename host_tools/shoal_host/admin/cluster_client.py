@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -62,12 +62,7 @@ class ClusterClient:
             reply = await self.get(url, "/v1/cluster")
         except NotFound as error:
             raise NotFound(f"{url} does not support clusters: it runs an older release") from error
-        try:
-            return msgspec.json.decode(reply.body, type=dict[str, Any])
-        except msgspec.MsgspecError as error:
-            raise InternalError(
-                f"{url} did not respond with a cluster status: is it a shoal node?"
-            ) from error
+        return decode_response(reply.body, "members", url)
 
     @asynccontextmanager
     async def download(self, path: str, params: Mapping[str, str]) -> AsyncIterator[AsyncIterator[bytes]]:
@@ -112,9 +107,8 @@ class ClusterClient:
 
         If the outcome is unknown, as when the leader removes itself, poll until `done` returns true for the status.
         """
-        outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
         try:
-            return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
+            return decode_response(await self.by_leader(_post(f"/v1/cluster/{what}", body)), "members")
         except Unavailable as error:
             if error.outcome != "unknown":
                 raise
@@ -135,12 +129,13 @@ class ClusterClient:
                 "the leader runs an earlier release, which does not support feature levels: update every node, then "
                 "run this command again"
             ) from error
-        return msgspec.json.decode(level, type=dict[str, Any])
+        return decode_response(level, "confirmed")
 
     async def confirm(self, level: int) -> dict[str, Any]:
         """Activate a feature level. It is safe to repeat the call. Raises ShoalError."""
-        outgoing = Outgoing("POST", "/v1/cluster/confirm", body=msgspec.json.encode({"level": level}))
-        return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
+        return decode_response(
+            await self.by_leader(_post("/v1/cluster/confirm", {"level": level})), "confirmed"
+        )
 
     async def by_leader(self, outgoing: Outgoing) -> bytes:
         """Send a request to the leader through any node, retrying temporary refusals. Raises ShoalError."""
@@ -160,12 +155,12 @@ class ClusterClient:
 
     async def time(self, url: str) -> View:
         """The current time of each node, as reported by the node at `url`. Raises ShoalError."""
-        return msgspec.json.decode((await self.get(url, "/v1/cluster/time")).body, type=dict[str, Any])
+        return decode_response((await self.get(url, "/v1/cluster/time")).body, "apart_ms", url)
 
     async def corrections(self, store: str) -> list[dict[str, Any]]:
         """The corrections of a store's event times. Raises ShoalError."""
         body = await self.by_leader(Outgoing("GET", _corrections(store)))
-        found: list[dict[str, Any]] = msgspec.json.decode(body)["corrections"]
+        found: list[dict[str, Any]] = decode_response(body, "corrections")["corrections"]
         return found
 
     async def correct(self, store: str, correction: dict[str, Any]) -> dict[str, Any]:
@@ -173,8 +168,7 @@ class ClusterClient:
 
         The call is safe to retry if `correction` has an `id`.
         """
-        outgoing = Outgoing("POST", _corrections(store), body=msgspec.json.encode(correction))
-        return msgspec.json.decode(await self.by_leader(outgoing), type=dict[str, Any])
+        return decode_response(await self.by_leader(_post(_corrections(store), correction)), "id")
 
     async def take_back(self, store: str, correction_id: str) -> None:
         """Undo a time correction. Does nothing if the correction does not exist. Raises ShoalError."""
@@ -182,9 +176,21 @@ class ClusterClient:
 
     async def post(self, url: str, what: str, body: dict[str, Any]) -> View:
         """Send a POST request to one node. Raises ShoalError."""
-        outgoing = Outgoing("POST", f"/v1/cluster/{what}", body=msgspec.json.encode(body))
-        reply = await self._exchange.send(url, outgoing, CHANGE_MS, CONNECT_MS)
-        return msgspec.json.decode(reply.body, type=dict[str, Any])
+        reply = await self._exchange.send(url, _post(f"/v1/cluster/{what}", body), CHANGE_MS, CONNECT_MS)
+        return decode_response(reply.body, "node_id", url)
+
+
+def decode_response(body: bytes, field: str, server: str = "the server at --url") -> dict[str, Any]:
+    """Decode a node's response. Raises InternalError unless it is a JSON object that has `field`."""
+    with suppress(msgspec.MsgspecError, UnicodeDecodeError):
+        document = msgspec.json.decode(body, type=dict[str, Any])
+        if field in document:
+            return document
+    raise InternalError(f"{server} did not send the expected response: is it a shoal node?")
+
+
+def _post(path: str, body: dict[str, Any]) -> Outgoing:
+    return Outgoing("POST", path, body=msgspec.json.encode(body))
 
 
 def _corrections(store: str) -> str:

@@ -15,7 +15,7 @@ import click
 import msgspec
 
 from shoal.errors import ConfigError, NotFound, ShoalError
-from shoal_host.admin.cluster_client import Asked, ClusterClient, View, open_cluster
+from shoal_host.admin.cluster_client import Asked, ClusterClient, View, decode_response, open_cluster
 from shoal_host.admin.diagnosis import diagnose
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.terminal.exits import ERROR, advice, one_line
@@ -166,8 +166,11 @@ async def _check_node(client: ClusterClient, url: str) -> list[Row]:
         reply = await client.get(url, "/v1/health")
     except ShoalError as error:
         return [*rows, ("token", "FAILS", str(error), advice(error) or "see the log of that node")]
+    try:
+        health = decode_response(reply.body, "disk", url)
+    except ShoalError as error:
+        return [(f"address {url}", "FAILS", str(error), "check the host and the port")]
     rows.append(("token", "ok", "it is accepted", ""))
-    health = msgspec.json.decode(reply.body)
     rows.append(_disk(health))
     rows += event_times(health)
     if what_and_todo := health.get("conflict"):
