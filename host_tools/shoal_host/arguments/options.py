@@ -70,6 +70,13 @@ class Name(click.ParamType[str]):
 NAME: Final = Name()
 
 
+def examples(*commands: str) -> str:
+    """Return the epilog of a command's help, which lists example command lines."""
+    title = "Example:" if len(commands) == 1 else "Examples:"
+    # The line with a backspace stops Click from rewrapping the paragraph.
+    return f"\b\n{title}\n" + "".join(f"  {command}\n" for command in commands)
+
+
 def _addresses(ctx: click.Context, param: click.Parameter, urls: tuple[str, ...]) -> tuple[str, ...]:
     """Reject a --url value that contains a comma or lacks a scheme. `shoal.connect` checks everything else."""
     for url in urls:
@@ -165,18 +172,22 @@ def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
     return option(command)
 
 
-def data_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --data-dir for commands that read the files of a node on this machine."""
-    option = click.option(
-        "--data-dir",
-        type=click.Path(file_okay=False, path_type=Path),
-        default=DEFAULT_DATA_DIR,
-        envvar="SHOAL_DATA_DIR",
-        show_envvar=True,
-        show_default=True,
-        help="The node's data directory, on this machine.",
-    )
-    return option(command)
+data_dir_option: Final = click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=DEFAULT_DATA_DIR,
+    envvar="SHOAL_DATA_DIR",
+    show_envvar=True,
+    show_default=True,
+    help="The node's data directory, on this machine.",
+)
+ca_dir_option: Final = click.option(
+    "--ca-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="./shoal-ca",
+    show_default=True,
+    help="The authority's directory, or a node's --tls-dir with ca-key.pem.",
+)
 
 
 def wants_json(ctx: click.Context) -> bool:

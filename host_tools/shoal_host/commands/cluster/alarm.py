@@ -11,7 +11,7 @@ import msgspec
 
 from shoal.alarms.rules import MAX_TARGETS, MAX_TYPES, TEXT_CHARACTERS, URL_CHARACTERS, AlarmRule
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.events.selection import type_option
 from shoal_host.terminal.exits import ERROR, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
@@ -40,15 +40,14 @@ def alarm() -> None:
 
 @alarm.command(
     "set",
-    epilog="""\b
-Examples:
-  shoal alarm set quiet silent --stream 'board-*' --for 10m
-  shoal alarm set hot value --field celsius --above 30
-  shoal alarm set leak value --field state --equals ON
-  shoal alarm set full disk --above 90 --notify https://example.org/hook
-  shoal alarm set slow lag --subscription mail --above 1000 --for 5m
-  shoal alarm set down away --for 1m --notify mqtt://broker.example/alarms
-""",
+    epilog=examples(
+        "shoal alarm set quiet silent --stream 'board-*' --for 10m",
+        "shoal alarm set hot value --field celsius --above 30",
+        "shoal alarm set leak value --field state --equals ON",
+        "shoal alarm set full disk --above 90 --notify https://example.org/hook",
+        "shoal alarm set slow lag --subscription mail --above 1000 --for 5m",
+        "shoal alarm set down away --for 1m --notify mqtt://broker.example/alarms",
+    ),
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.argument("kind", metavar="KIND", type=click.Choice(list(_OPTIONS)))
@@ -125,13 +124,7 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
         raise click.UsageError(f"--above takes {expected}") from error
 
 
-@alarm.command(
-    "list",
-    epilog="""\b
-Example:
-  shoal alarm list
-""",
-)
+@alarm.command("list", epilog=examples("shoal alarm list"))
 @target_options
 def list_(target: Target, *, as_json: bool) -> None:
     """List the store's alarms, and show which are firing and why."""
@@ -159,13 +152,7 @@ def _states(shown: Alarm) -> list[str]:
     return states or ["ok"]
 
 
-@alarm.command(
-    "test",
-    epilog="""\b
-Example:
-  shoal alarm test hot
-""",
-)
+@alarm.command("test", epilog=examples("shoal alarm test hot"))
 @click.argument("name", metavar="NAME", type=NAME)
 @target_options
 def send_test(target: Target, name: str, *, as_json: bool) -> None:
@@ -184,12 +171,7 @@ def send_test(target: Target, name: str, *, as_json: bool) -> None:
         click.get_current_context().exit(ERROR)
 
 
-@alarm.command(
-    epilog="""\b
-Example:
-  shoal alarm remove hot
-"""
-)
+@alarm.command(epilog=examples("shoal alarm remove hot"))
 @click.argument("name", metavar="NAME", type=NAME)
 @target_options
 def remove(target: Target, name: str, *, as_json: bool) -> None:

@@ -15,7 +15,7 @@ import click
 from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
 from shoal_host.admin.cluster_client import AGAIN_S, ClusterClient, View, views, with_cluster
 from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, on_jetstream, takes_writes
-from shoal_host.arguments.options import NAME, Target, target_options
+from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.commands.cluster.cluster_time import time
 from shoal_host.terminal.exits import UNAVAILABLE, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
@@ -40,11 +40,9 @@ cluster.add_command(time)
 
 
 @cluster.command(
-    epilog="""\b
-Examples:
-  shoal cluster status
-  shoal cluster status --url http://board-1:4589 --url http://board-2:4589
-"""
+    epilog=examples(
+        "shoal cluster status", "shoal cluster status --url http://board-1:4589 --url http://board-2:4589"
+    )
 )
 @target_options
 def status(*, target: Target, as_json: bool) -> None:
@@ -75,11 +73,7 @@ def status(*, target: Target, as_json: bool) -> None:
 
 @cluster.command(
     "transfer-leader",
-    epilog="""\b
-Examples:
-  shoal cluster transfer-leader
-  shoal cluster transfer-leader board-2
-""",
+    epilog=examples("shoal cluster transfer-leader", "shoal cluster transfer-leader board-2"),
 )
 @click.argument("node", metavar="[NODE]", type=NAME, required=False)
 @target_options
@@ -93,12 +87,11 @@ def transfer_leader(node: str | None, *, target: Target, as_json: bool) -> None:
 
 
 @cluster.command(
-    epilog="""\b
-Examples:
-  shoal cluster add board-4
-  shoal cluster add 192.168.1.14:4590 --role witness
-  shoal cluster add board-4 --adopt ./shoal-data --url http://board-1:4589
-"""
+    epilog=examples(
+        "shoal cluster add board-4",
+        "shoal cluster add 192.168.1.14:4590 --role witness",
+        "shoal cluster add board-4 --adopt ./shoal-data --url http://board-1:4589",
+    )
 )
 @click.argument("board", metavar="NODE|HOST:PORT", type=NAME)
 @click.option(
@@ -168,12 +161,7 @@ async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str
         ) from None
 
 
-@cluster.command(
-    epilog="""\b
-Example:
-  shoal cluster remove board-3
-"""
-)
+@cluster.command(epilog=examples("shoal cluster remove board-3"))
 @click.argument("node", metavar="NODE", type=NAME)
 @target_options
 def remove(node: str, *, target: Target, as_json: bool) -> None:
@@ -188,12 +176,7 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
     print_result(view, f"{node} is no longer a member", as_json=as_json)
 
 
-@cluster.command(
-    epilog="""\b
-Example:
-  shoal cluster promote board-4
-"""
-)
+@cluster.command(epilog=examples("shoal cluster promote board-4"))
 @click.argument("node", metavar="NODE", type=NAME)
 @target_options
 def promote(node: str, *, target: Target, as_json: bool) -> None:
@@ -202,12 +185,7 @@ def promote(node: str, *, target: Target, as_json: bool) -> None:
     print_result(view, f"{node} is now a voter", as_json=as_json)
 
 
-@cluster.command(
-    epilog="""\b
-Example:
-  shoal cluster accept board-3
-"""
-)
+@cluster.command(epilog=examples("shoal cluster accept board-3"))
 @click.argument("node", metavar="NODE", type=NAME)
 @target_options
 def accept(node: str, *, target: Target, as_json: bool) -> None:
@@ -223,11 +201,10 @@ def accept(node: str, *, target: Target, as_json: bool) -> None:
 
 
 @cluster.command(
-    epilog="""\b
-Examples:
-  shoal cluster recover --url http://board-2:4589
-  shoal cluster recover --url http://board-2:4589 --confirm board-2@reef
-"""
+    epilog=examples(
+        "shoal cluster recover --url http://board-2:4589",
+        "shoal cluster recover --url http://board-2:4589 --confirm board-2@reef",
+    )
 )
 @click.option(
     "--confirm",
@@ -275,11 +252,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
 
 
 @cluster.command(
-    epilog="""\b
-Examples:
-  shoal cluster confirm
-  shoal cluster confirm --yes --url http://board-1:4589
-"""
+    epilog=examples("shoal cluster confirm", "shoal cluster confirm --yes --url http://board-1:4589")
 )
 @click.option("--yes", is_flag=True, help="Do not ask. For scripts.")
 @target_options

@@ -13,7 +13,7 @@ from shoal.errors import InvalidRequest, NotFound, Unavailable, Unreachable
 from shoal.store.api import Store
 from shoal_host.admin.cluster_client import ClusterClient, View, with_cluster
 from shoal_host.admin.time_corrections import EventRange, Shift, TimeSpan, at_positions, of_time, shown_shift
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import agreed
@@ -25,13 +25,12 @@ _APART_MS: Final = 1_000
 
 @click.command(
     "time",
-    epilog="""\b
-Examples:
-  shoal cluster time
-  shoal cluster time --now --url http://board-1:4589
-  shoal cluster time --events-of 2028-01-25..2028-01-26 --shift -400d
-  shoal cluster time --from-position 1200 --to-position 1350 --shift +2h --yes
-""",
+    epilog=examples(
+        "shoal cluster time",
+        "shoal cluster time --now --url http://board-1:4589",
+        "shoal cluster time --events-of 2028-01-25..2028-01-26 --shift -400d",
+        "shoal cluster time --from-position 1200 --to-position 1350 --shift +2h --yes",
+    ),
 )
 @click.option("--now", is_flag=True, help="Set the nodes to the time of this machine.")
 @click.option(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from shoal.errors import ConfigError
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import examples, json_option
 from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.progress import LongWork
 
@@ -25,12 +25,11 @@ _WITHOUT_SECRET: Final = {"discovery.methods": "mdns"}
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal discover
-  shoal discover --secret-file ./secret
-  shoal discover --discovery mdns --for 3 --json
-"""
+    epilog=examples(
+        "shoal discover",
+        "shoal discover --secret-file ./secret",
+        "shoal discover --discovery mdns --for 3 --json",
+    )
 )
 @click.option("--config", metavar="FILE", envvar="SHOAL_CONFIG", show_envvar=True, help="shoald's TOML file.")
 @click.option("--discovery", metavar="LIST", help="Comma-separated methods: multicast, mdns, k8s.")

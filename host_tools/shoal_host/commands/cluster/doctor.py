@@ -17,7 +17,7 @@ import msgspec
 from shoal.errors import ConfigError, NotFound, ShoalError
 from shoal_host.admin.cluster_client import Asked, ClusterClient, View, decode_response, open_cluster
 from shoal_host.admin.diagnosis import diagnose
-from shoal_host.arguments.options import Target, target_options
+from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, one_line
 from shoal_host.terminal.output import print_json, print_table
 
@@ -36,11 +36,7 @@ Row = tuple[str, str, str, str]
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal doctor
-  shoal doctor --config ./shoald.toml --url http://board-1:4589
-"""
+    epilog=examples("shoal doctor", "shoal doctor --config ./shoald.toml --url http://board-1:4589")
 )
 @click.option(
     "--config",

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from shoal_host.arguments.options import examples
 from shoal_host.local.service import (
     DATA_DIR,
     DEFAULT_LISTEN,
@@ -39,12 +40,11 @@ def service() -> None:
 
 
 @service.command(
-    epilog="""\b
-Examples:
-  shoal service install --dry-run
-  sudo shoal service install
-  sudo shoal service install --listen 127.0.0.1:4589
-"""
+    epilog=examples(
+        "shoal service install --dry-run",
+        "sudo shoal service install",
+        "sudo shoal service install --listen 127.0.0.1:4589",
+    )
 )
 @click.option(
     "--listen",
@@ -64,13 +64,7 @@ def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
     _carry_out(plan_install(_system(root, dry_run=dry_run), installation, listen), dry_run=dry_run)
 
 
-@service.command(
-    epilog="""\b
-Examples:
-  shoal service uninstall --dry-run
-  sudo shoal service uninstall
-"""
-)
+@service.command(epilog=examples("shoal service uninstall --dry-run", "sudo shoal service uninstall"))
 @_dry_run_option
 @_root_option
 def uninstall(*, dry_run: bool, root: Path) -> None:

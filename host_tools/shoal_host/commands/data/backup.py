@@ -11,7 +11,7 @@ import click
 from shoal.errors import NoLeader, NoQuorum, NotFound, Timeout, Unreachable
 from shoal_host.admin.cluster_client import open_cluster
 from shoal_host.arguments.deprecated import former_option
-from shoal_host.arguments.options import Target, target_options
+from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
 from shoal_host.terminal.output import print_json
@@ -20,11 +20,7 @@ from shoal_host.terminal.signals import run_until_signalled
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal backup monday.shoal
-  shoal backup tuesday.shoal --after monday.shoal
-"""
+    epilog=examples("shoal backup monday.shoal", "shoal backup tuesday.shoal --after monday.shoal")
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option(

@@ -14,7 +14,7 @@ import click
 
 from shoal.errors import DatabaseCorrupt, NotFound
 from shoal_host.arguments.deprecated import former_option
-from shoal_host.arguments.options import data_dir_option, json_option
+from shoal_host.arguments.options import data_dir_option, examples, json_option
 from shoal_host.local.data_dir import database_file, in_use
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note, print_json, print_table
@@ -54,12 +54,7 @@ def db() -> None:
     """
 
 
-@db.command(
-    epilog="""\b
-Example:
-  shoal db tables --data-dir ./shoal-data
-"""
-)
+@db.command(epilog=examples("shoal db tables --data-dir ./shoal-data"))
 @_store_option
 @data_dir_option
 @json_option
@@ -73,12 +68,7 @@ def tables(store: str, data_dir: Path, *, as_json: bool) -> None:
         print_table(("table", "rows"), counts.items())
 
 
-@db.command(
-    epilog="""\b
-Example:
-  shoal db schema
-"""
-)
+@db.command(epilog=examples("shoal db schema"))
 @_store_option
 @data_dir_option
 @json_option
@@ -92,13 +82,7 @@ def schema(store: str, data_dir: Path, *, as_json: bool) -> None:
         click.echo(text)
 
 
-@db.command(
-    epilog="""\b
-Examples:
-  shoal db rows stream
-  shoal db rows events --count 5 --json
-"""
-)
+@db.command(epilog=examples("shoal db rows stream", "shoal db rows events --count 5 --json"))
 @click.argument("table")
 @click.option(
     "--count", type=click.IntRange(1), default=20, show_default=True, help="Maximum number of rows."
@@ -117,12 +101,7 @@ def rows(table: str, *, count: int, offset: int, store: str, data_dir: Path, as_
         _show(database, sql, count, as_json=as_json)
 
 
-@db.command(
-    epilog="""\b
-Example:
-  shoal db query "SELECT type, count(*) AS events FROM events GROUP BY type"
-"""
-)
+@db.command(epilog=examples('shoal db query "SELECT type, count(*) AS events FROM events GROUP BY type"'))
 @click.argument("sql")
 @click.option(
     "--count", type=click.IntRange(1), default=1_000, show_default=True, help="Maximum number of rows."

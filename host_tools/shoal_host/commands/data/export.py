@@ -14,7 +14,7 @@ import click
 from shoal.export_file import SUFFIXES, Beginning, Compression, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
-from shoal_host.arguments.options import NAME, Target, environment, target_options
+from shoal_host.arguments.options import NAME, Target, environment, examples, target_options
 from shoal_host.arguments.times import since_option, until_option
 from shoal_host.event_files.csv_export import EventTable
 from shoal_host.terminal.atomic_file import new_file
@@ -27,12 +27,11 @@ _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal export all.jsonl.zst
-  shoal export freezer.jsonl --pattern 'freezer-*' --since '30d ago' --sign freezer.key
-  shoal export readings.parquet --type measured
-"""
+    epilog=examples(
+        "shoal export all.jsonl.zst",
+        "shoal export freezer.jsonl --pattern 'freezer-*' --since '30d ago' --sign freezer.key",
+        "shoal export readings.parquet --type measured",
+    )
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 @click.option(

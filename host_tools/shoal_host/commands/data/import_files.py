@@ -11,7 +11,7 @@ from shoal.errors import ShoalError
 from shoal.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
 from shoal_host.arguments.amounts import SIZES_BYTES, Amount
-from shoal_host.arguments.options import Target, environment, target_options
+from shoal_host.arguments.options import Target, environment, examples, target_options
 from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import LongWork
@@ -20,11 +20,7 @@ from shoal_host.terminal.signals import run_until_signalled
 
 @click.command(
     "import",
-    epilog="""\b
-Examples:
-  shoal import all.jsonl.zst
-  shoal import freezer.jsonl --url http://other-board:4589
-""",
+    epilog=examples("shoal import all.jsonl.zst", "shoal import freezer.jsonl --url http://other-board:4589"),
 )
 @click.argument(
     "files",

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from shoal.errors import DiskFull
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import examples, json_option
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import LongWork
@@ -26,12 +26,11 @@ SET_AGAIN: Final = (
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal restore monday.shoal --data-dir ./restored
-  shoal restore monday.shoal tuesday.shoal wednesday.shoal --data-dir ./restored
-  shoal restore monday.shoal --nats tls://a:4222 --nats-credentials shoal.creds
-"""
+    epilog=examples(
+        "shoal restore monday.shoal --data-dir ./restored",
+        "shoal restore monday.shoal tuesday.shoal wednesday.shoal --data-dir ./restored",
+        "shoal restore monday.shoal --nats tls://a:4222 --nats-credentials shoal.creds",
+    )
 )
 @click.argument(
     "files", nargs=-1, required=True, type=click.Path(exists=True, dir_okay=False, path_type=Path)

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 import msgspec
 
-from shoal_host.arguments.options import data_dir_option, json_option
+from shoal_host.arguments.options import data_dir_option, examples, json_option
 from shoal_host.local.data_dir import require_board
 from shoal_host.terminal.exits import DAMAGED, one_line
 from shoal_host.terminal.output import print_json, print_result
@@ -16,12 +16,11 @@ from shoal_host.terminal.progress import LongWork
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal verify
-  shoal verify --data-dir ./shoal-data --json
-  shoal verify freezer.jsonl --key freezer.key.pub
-"""
+    epilog=examples(
+        "shoal verify",
+        "shoal verify --data-dir ./shoal-data --json",
+        "shoal verify freezer.jsonl --key freezer.key.pub",
+    )
 )
 @click.argument("file", required=False, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option(

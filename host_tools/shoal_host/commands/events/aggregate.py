@@ -8,20 +8,19 @@ import click
 
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, AggregateResult
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.times import When
 from shoal_host.terminal.exits import json_document, visible
 from shoal_host.terminal.output import note, print_json, print_table
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal aggregate board-kitchen
-  shoal aggregate account-7 --at 41
-  shoal aggregate account-7 --until yesterday
-  shoal aggregate account-7 --tagged --json
-"""
+    epilog=examples(
+        "shoal aggregate board-kitchen",
+        "shoal aggregate account-7 --at 41",
+        "shoal aggregate account-7 --until yesterday",
+        "shoal aggregate account-7 --tagged --json",
+    )
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.option("--at", type=click.IntRange(0, MAX_VERSION), metavar="VERSION", help="Fold up to this version.")

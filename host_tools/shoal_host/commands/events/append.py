@@ -14,7 +14,7 @@ import msgspec
 
 from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, NewEvent
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.times import When
 from shoal_host.commands.events.append_lines import Appender, LineAppends, batches
 from shoal_host.commands.events.table_options import table_options
@@ -54,13 +54,12 @@ class ExpectedVersion(click.ParamType[int]):
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal append user-1 user_created '{"name": "Alice"}' --expected-version none
-  sensor | shoal append kitchen temperature_measured -
-  shoal append kitchen - --file events.ndjson
-  shoal append kitchen measured --file readings.csv --time-column measured_at --number-column celsius
-"""
+    epilog=examples(
+        'shoal append user-1 user_created \'{"name": "Alice"}\' --expected-version none',
+        "sensor | shoal append kitchen temperature_measured -",
+        "shoal append kitchen - --file events.ndjson",
+        "shoal append kitchen measured --file readings.csv --time-column measured_at --number-column celsius",
+    )
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.argument("event_type", metavar="TYPE|-", type=NAME)

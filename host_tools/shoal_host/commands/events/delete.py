@@ -8,19 +8,13 @@ import click
 
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.store.api import Store
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.events.append import ExpectedVersion
 from shoal_host.terminal.exits import ERROR, visible
 from shoal_host.terminal.output import print_json
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shoal delete user-1
-  shoal delete user-1 --hard --yes
-"""
-)
+@click.command(epilog=examples("shoal delete user-1", "shoal delete user-1 --hard --yes"))
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.option("--hard", is_flag=True, help="Also forbid the stream's id, so that it can never be used again.")
 @click.option(

@@ -7,7 +7,7 @@ import msgspec
 
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Direction, EventFilter, EventsPage
-from shoal_host.arguments.options import Target, target_options, with_store
+from shoal_host.arguments.options import Target, examples, target_options, with_store
 from shoal_host.arguments.times import until_option
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
 from shoal_host.commands.events.selection import selection_options
@@ -15,13 +15,12 @@ from shoal_host.terminal.progress import LongWork
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal query --type user_created --count 10
-  shoal query --pattern 'board-*' --backward --count 1
-  shoal query --type alarm --since yesterday --until '2026-12-12 18:00'
-  shoal query --query '{"items": [{"types": ["sold"], "tags": ["shop:7"]}, {"tags": ["recall"]}]}' --json
-"""
+    epilog=examples(
+        "shoal query --type user_created --count 10",
+        "shoal query --pattern 'board-*' --backward --count 1",
+        "shoal query --type alarm --since yesterday --until '2026-12-12 18:00'",
+        'shoal query --query \'{"items": [{"types": ["sold"], "tags": ["shop:7"]}, {"tags": ["recall"]}]}\' --json',
+    )
 )
 @selection_options
 @until_option

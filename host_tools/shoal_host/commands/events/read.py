@@ -12,7 +12,7 @@ import click
 from shoal.model.time.timestamps import ALWAYS, Span, between
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Consistency, Direction, StreamPage
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.times import since_option, until_option
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
 from shoal_host.terminal.exits import Failure
@@ -21,16 +21,15 @@ from shoal_host.terminal.progress import LongWork
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal read user-1
-  shoal read user-1 --backward --count 10
-  shoal read bed-2 --since yesterday
-  shoal read bed-2 --since 2h --until '90m ago'
-  shoal read user-1 --from 100 --json | jq .events[].data
-  shoal read bed-2 --csv --bom >bed-2.csv
-  shoal read bed-2 --archive /mnt/usb --archive /mnt/nas
-"""
+    epilog=examples(
+        "shoal read user-1",
+        "shoal read user-1 --backward --count 10",
+        "shoal read bed-2 --since yesterday",
+        "shoal read bed-2 --since 2h --until '90m ago'",
+        "shoal read user-1 --from 100 --json | jq .events[].data",
+        "shoal read bed-2 --csv --bom >bed-2.csv",
+        "shoal read bed-2 --archive /mnt/usb --archive /mnt/nas",
+    )
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.option(

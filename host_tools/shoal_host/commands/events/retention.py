@@ -13,7 +13,7 @@ from shoal.model.machine.retention_policies import overrules, with_archive
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, MinutesNoticed
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import agreed
@@ -34,12 +34,11 @@ def retention() -> None:
 
 @retention.command(
     "set",
-    epilog="""\b
-Examples:
-  shoal retention set 'board-*' --max-age 90d --max-bytes 2G
-  shoal retention set 'log-*' --max-count 100000
-  shoal retention set 'freezer-*' --max-age 30d --archive usb
-""",
+    epilog=examples(
+        "shoal retention set 'board-*' --max-age 90d --max-bytes 2G",
+        "shoal retention set 'log-*' --max-count 100000",
+        "shoal retention set 'freezer-*' --max-age 30d --archive usb",
+    ),
 )
 @click.argument("pattern", metavar="PATTERN", type=NAME)
 @click.option(
@@ -162,13 +161,7 @@ def _described(policy: RetentionPolicy) -> str:
     return visible(f"'{policy.name}' ({facts})")
 
 
-@retention.command(
-    "list",
-    epilog="""\b
-Example:
-  shoal retention list
-""",
-)
+@retention.command("list", epilog=examples("shoal retention list"))
 @target_options
 def list_(target: Target, *, as_json: bool) -> None:
     """List the policies of the store.
@@ -199,12 +192,7 @@ async def _all_delays(store: Store, policies: Sequence[RetentionPolicy]) -> list
     return [*dict.fromkeys(delays)]
 
 
-@retention.command(
-    epilog="""\b
-Example:
-  shoal retention remove 'board-*'
-"""
-)
+@retention.command(epilog=examples("shoal retention remove 'board-*'"))
 @click.argument("name", metavar="NAME", type=NAME)
 @target_options
 def remove(target: Target, name: str, *, as_json: bool) -> None:

@@ -14,7 +14,7 @@ from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams, timestamp
 from shoal_host.arguments.amounts import Age, MinutesNoticed
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.times import When
 from shoal_host.commands.events.retention import archive_option
 from shoal_host.commands.events.selection import pattern_option
@@ -27,12 +27,11 @@ _NAMED = 5
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal scavenge board-kitchen --before-version 100000 --dry-run
-  shoal scavenge board-kitchen --before 90d --archive usb
-  shoal scavenge --pattern 'board-*' --keep-versions 5000 --yes
-"""
+    epilog=examples(
+        "shoal scavenge board-kitchen --before-version 100000 --dry-run",
+        "shoal scavenge board-kitchen --before 90d --archive usb",
+        "shoal scavenge --pattern 'board-*' --keep-versions 5000 --yes",
+    )
 )
 @click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)
 @pattern_option

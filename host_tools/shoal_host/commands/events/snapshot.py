@@ -9,7 +9,7 @@ from shoal.model.event_json import snapshot_fields
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Snapshot
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import brief_payload, local_time, print_json, print_table
 
@@ -21,13 +21,7 @@ def snapshot() -> None:
     """Save, show and delete snapshots of a stream's state."""
 
 
-@snapshot.command(
-    "list",
-    epilog="""\b
-Example:
-  shoal snapshot list account-7
-""",
-)
+@snapshot.command("list", epilog=examples("shoal snapshot list account-7"))
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @target_options
 def list_(target: Target, stream_id: str, *, as_json: bool) -> None:
@@ -39,13 +33,7 @@ def list_(target: Target, stream_id: str, *, as_json: bool) -> None:
         print_table(("version", "saved", "data"), [_row(one) for one in snapshots])
 
 
-@snapshot.command(
-    epilog="""\b
-Examples:
-  shoal snapshot show account-7
-  shoal snapshot show account-7 41 --json
-"""
-)
+@snapshot.command(epilog=examples("shoal snapshot show account-7", "shoal snapshot show account-7 41 --json"))
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.argument("version", type=_VERSION, required=False)
 @target_options
@@ -66,11 +54,7 @@ def show(target: Target, stream_id: str, *, version: int | None, as_json: bool) 
 
 
 @snapshot.command(
-    epilog="""\b
-Examples:
-  shoal snapshot save account-7
-  shoal snapshot save account-7 41 '{"balance": 120}'
-"""
+    epilog=examples("shoal snapshot save account-7", "shoal snapshot save account-7 41 '{\"balance\": 120}'")
 )
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.argument("version", type=_VERSION, required=False)
@@ -102,13 +86,7 @@ def save(target: Target, stream_id: str, *, version: int | None, data: str | Non
         click.echo(f"saved the state of {visible(stream_id)} at version {saved}")
 
 
-@snapshot.command(
-    epilog="""\b
-Examples:
-  shoal snapshot delete account-7 41
-  shoal snapshot delete account-7
-"""
-)
+@snapshot.command(epilog=examples("shoal snapshot delete account-7 41", "shoal snapshot delete account-7"))
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.argument("version", type=_VERSION, required=False)
 @target_options

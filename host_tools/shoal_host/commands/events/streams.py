@@ -6,19 +6,16 @@ import click
 
 from shoal.store.api import Store
 from shoal.types import StreamInfo, StreamsPage
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.events.selection import pattern_option
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json, print_table
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal streams
-  shoal streams --prefix board-
-  shoal streams --pattern 'order-*-eu' --json
-"""
+    epilog=examples(
+        "shoal streams", "shoal streams --prefix board-", "shoal streams --pattern 'order-*-eu' --json"
+    )
 )
 @click.option("--prefix", default="", metavar="TEXT", help="Streams whose id begins with this prefix.")
 @pattern_option

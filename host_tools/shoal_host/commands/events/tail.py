@@ -12,19 +12,18 @@ from shoal.errors import StreamNotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.events.selection import selection_options
 from shoal_host.terminal.output import note_connection, print_event, print_json
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal tail board-kitchen
-  shoal tail --type user_created --last 0
-  shoal tail board-kitchen --since 2h
-  shoal tail --after 1000 --json | jq .data
-"""
+    epilog=examples(
+        "shoal tail board-kitchen",
+        "shoal tail --type user_created --last 0",
+        "shoal tail board-kitchen --since 2h",
+        "shoal tail --after 1000 --json | jq .data",
+    )
 )
 @click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)
 @selection_options

@@ -14,7 +14,7 @@ from shoal.model.event_json import event_fields
 from shoal.store.api import Store
 from shoal.store.common.causation_diagrams import notes, to_dot, to_mermaid
 from shoal.store.common.causation_walk import MAX_EVENTS, Graph, TracedEvent
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import local_time, note, print_json, print_verbatim
 
@@ -23,12 +23,11 @@ INDENTED_LEVELS: Final = 20
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal trace order-7-paid
-  shoal trace 41 --stream orders --json
-  shoal trace order-7-paid --format dot | dot -Tsvg > order.svg
-"""
+    epilog=examples(
+        "shoal trace order-7-paid",
+        "shoal trace 41 --stream orders --json",
+        "shoal trace order-7-paid --format dot | dot -Tsvg > order.svg",
+    )
 )
 @click.argument("event_id", metavar="EVENT_ID", type=NAME)
 @click.option("--stream", "stream_id", type=NAME, help="The event's stream, if several streams have this id.")

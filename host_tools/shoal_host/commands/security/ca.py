@@ -15,7 +15,7 @@ from shoal.errors import ConfigError, Unreachable
 from shoal.security.authority import Step
 from shoal.system.text_files import read_text
 from shoal_host.arguments.deprecated import former_command
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import examples, json_option
 from shoal_host.commands.security.ca_options import ca_dir_option, check_node_id, mistakes
 from shoal_host.commands.security.join_tokens import create, join_tokens, list_, revoke
 from shoal_host.terminal.exits import UNAVAILABLE, Failure
@@ -63,12 +63,7 @@ former_command(ca, "list", list_)
 former_command(ca, "revoke", revoke)
 
 
-@ca.command(
-    epilog="""\b
-Example:
-  shoal ca init --cluster-id reef
-"""
-)
+@ca.command(epilog=examples("shoal ca init --cluster-id reef"))
 @click.option(
     "--cluster-id", required=True, metavar="ID", help="Name of the cluster. It cannot be changed later."
 )
@@ -88,11 +83,9 @@ def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
 
 
 @ca.command(
-    epilog="""\b
-Examples:
-  shoal ca issue board-1 --to ./board-1/tls
-  shoal ca issue board-1 --to ./board-1/tls --new-key
-"""
+    epilog=examples(
+        "shoal ca issue board-1 --to ./board-1/tls", "shoal ca issue board-1 --to ./board-1/tls --new-key"
+    )
 )
 @click.argument("node_id", metavar="NODE_ID")
 @click.option(
@@ -159,12 +152,7 @@ def issue(
         )
 
 
-@ca.command(
-    epilog="""\b
-Example:
-  shoal ca rename board-2 --to /media/card/data/tls --data-dir /media/card/data
-"""
-)
+@ca.command(epilog=examples("shoal ca rename board-2 --to /media/card/data/tls --data-dir /media/card/data"))
 @click.argument("node_id", metavar="NODE_ID")
 @click.option("--to", "directory", type=_DIRECTORY, required=True, help="The card's key directory.")
 @click.option("--data-dir", type=_DIRECTORY, required=True, help="The card's data directory.")
@@ -195,12 +183,7 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
     note(f"start the node; if the cluster is already running, also run: shoal cluster add {node_id}")
 
 
-@ca.command(
-    epilog="""\b
-Example:
-  shoal ca show --ca-dir ./shoal-ca
-"""
-)
+@ca.command(epilog=examples("shoal ca show --ca-dir ./shoal-ca"))
 @ca_dir_option
 @json_option
 def show(*, ca_dir: Path, as_json: bool) -> None:
@@ -216,12 +199,7 @@ def show(*, ca_dir: Path, as_json: bool) -> None:
     print_table(("trusted authority (SHA-256)", "signs"), rows)
 
 
-@ca.command(
-    epilog="""\b
-Example:
-  shoal ca rotate begin
-"""
-)
+@ca.command(epilog=examples("shoal ca rotate begin"))
 @click.argument("step", type=click.Choice(get_args(Step)))
 @ca_dir_option
 @json_option
@@ -241,12 +219,7 @@ def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
         click.echo(f"the step {step} is done; {_WHAT_NOW[step].format(ca_dir=ca_dir)}")
 
 
-@ca.command(
-    epilog="""\b
-Example:
-  shoal ca serve --listen 0.0.0.0:4591
-"""
-)
+@ca.command(epilog=examples("shoal ca serve --listen 0.0.0.0:4591"))
 @click.option(
     "--listen", default="0.0.0.0:4591", show_default=True, metavar="HOST:PORT", help="Address to listen on."
 )
@@ -277,11 +250,10 @@ def serve(*, listen: str, ca_dir: Path, as_json: bool) -> None:
 
 
 @ca.command(
-    epilog="""\b
-Examples:
-  shoal ca enrol board-2 --from 192.168.1.10:4591 --token-file token --to /etc/shoal/tls
-  echo "$TOKEN" | shoal ca enrol board-2 --from 192.168.1.10:4591 --token-file - --to ./tls
-"""
+    epilog=examples(
+        "shoal ca enrol board-2 --from 192.168.1.10:4591 --token-file token --to /etc/shoal/tls",
+        'echo "$TOKEN" | shoal ca enrol board-2 --from 192.168.1.10:4591 --token-file - --to ./tls',
+    )
 )
 @click.argument("node_id", metavar="[NODE_ID]", required=False)
 @click.option(

@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
-from typing import Any
-
-import click
 
 from shoal.errors import ConfigError
+from shoal_host.arguments.options import ca_dir_option
 
-
-def ca_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the --ca-dir option, which is passed to the command as `ca_dir`."""
-    option = click.option(
-        "--ca-dir",
-        type=click.Path(file_okay=False, path_type=Path),
-        default="./shoal-ca",
-        show_default=True,
-        help="The authority's directory, or a node's --tls-dir with ca-key.pem.",
-    )
-    return option(command)
+__all__ = ["ca_dir_option", "check_node_id", "mistakes"]
 
 
 @contextmanager

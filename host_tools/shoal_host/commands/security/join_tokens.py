@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from shoal.enrolment.join_tokens import LIFETIME_S, LIFETIME_S_MAX, JoinToken, JoinTokens
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import examples, json_option
 from shoal_host.commands.security.ca_options import ca_dir_option, check_node_id
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 
@@ -26,11 +26,10 @@ def join_tokens() -> None:
 
 
 @join_tokens.command(
-    epilog="""\b
-Examples:
-  shoal ca join-tokens create board-2
-  shoal ca join-tokens create --minutes 1440 --ca-dir /etc/shoal/tls
-"""
+    epilog=examples(
+        "shoal ca join-tokens create board-2",
+        "shoal ca join-tokens create --minutes 1440 --ca-dir /etc/shoal/tls",
+    )
 )
 @click.argument("node_id", metavar="[NODE_ID]", required=False, default="")
 @click.option(
@@ -65,13 +64,7 @@ def create(node_id: str, *, minutes: int, ca_dir: Path, as_json: bool) -> None:
     note(f"join token {kept.id} is valid for {minutes} minutes; the text above is shown only this once")
 
 
-@join_tokens.command(
-    "list",
-    epilog="""\b
-Example:
-  shoal ca join-tokens list
-""",
-)
+@join_tokens.command("list", epilog=examples("shoal ca join-tokens list"))
 @ca_dir_option
 @json_option
 def list_(*, ca_dir: Path, as_json: bool) -> None:
@@ -95,12 +88,7 @@ def list_(*, ca_dir: Path, as_json: bool) -> None:
     )
 
 
-@join_tokens.command(
-    epilog="""\b
-Example:
-  shoal ca join-tokens revoke 1f0c9a7be210
-"""
-)
+@join_tokens.command(epilog=examples("shoal ca join-tokens revoke 1f0c9a7be210"))
 @click.argument("token_id", metavar="ID")
 @ca_dir_option
 @json_option

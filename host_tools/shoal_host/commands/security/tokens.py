@@ -12,7 +12,7 @@ import click
 
 from shoal.security.tokens import Role, Token, TokenFile, make_token
 from shoal_host.admin.token_progress import follow, other_nodes, shares_tokens
-from shoal_host.arguments.options import data_dir_option, json_option
+from shoal_host.arguments.options import data_dir_option, examples, json_option
 from shoal_host.local.data_dir import has_board, refuse_cluster
 from shoal_host.terminal.exits import UNAVAILABLE
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
@@ -43,11 +43,10 @@ def tokens() -> None:
 
 
 @tokens.command(
-    epilog="""\b
-Examples:
-  shoal tokens create --role append --name kitchen --stream 'board-kitchen'
-  SHOAL_TOKEN=$(shoal tokens create --role admin)
-"""
+    epilog=examples(
+        "shoal tokens create --role append --name kitchen --stream 'board-kitchen'",
+        "SHOAL_TOKEN=$(shoal tokens create --role admin)",
+    )
 )
 @click.option(
     "--role",
@@ -95,13 +94,7 @@ def create(
         note(f"{_OWN_TOKENS}: copy {file.path} to {others} too, so that they accept this token")
 
 
-@tokens.command(
-    "list",
-    epilog="""\b
-Example:
-  shoal tokens list --data-dir ./shoal-data
-""",
-)
+@tokens.command("list", epilog=examples("shoal tokens list --data-dir ./shoal-data"))
 @data_dir_option
 @json_option
 def list_(data_dir: Path, *, as_json: bool) -> None:
@@ -125,12 +118,7 @@ def list_(data_dir: Path, *, as_json: bool) -> None:
     )
 
 
-@tokens.command(
-    epilog="""\b
-Example:
-  shoal tokens revoke 1f0c9a7be210
-"""
-)
+@tokens.command(epilog=examples("shoal tokens revoke 1f0c9a7be210"))
 @click.argument("token_id", metavar="ID")
 @_wait_option(default=30)
 @data_dir_option

@@ -12,7 +12,7 @@ import msgspec
 from shoal.connectors.definitions import DEFINITIONS, Kind, server_of
 from shoal.errors import NotFound
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
@@ -42,11 +42,10 @@ def output() -> None:
 
 @input_.command(
     "set",
-    epilog="""\b
-Examples:
-  shoal input set home mqtt://broker.local --topic 'zigbee2mqtt/+'
-  shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' --time-field Time --time-zone Europe/Berlin
-""",
+    epilog=examples(
+        "shoal input set home mqtt://broker.local --topic 'zigbee2mqtt/+'",
+        "shoal input set plugs mqtt://broker.local --topic 'tele/+/SENSOR' --time-field Time --time-zone Europe/Berlin",
+    ),
 )
 @_name
 @_address
@@ -95,11 +94,10 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
 
 @output.command(
     "set",
-    epilog="""\b
-Examples:
-  shoal output set central postgresql://shoal@db.local/home --stream 'home/*'
-  shoal output set live mqtt://broker.local --from now
-""",
+    epilog=examples(
+        "shoal output set central postgresql://shoal@db.local/home --stream 'home/*'",
+        "shoal output set live mqtt://broker.local --from now",
+    ),
 )
 @_name
 @_address
@@ -189,7 +187,7 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
     def command(
         name: str, summary: str, arguments: str = ""
     ) -> Callable[[Callable[..., None]], click.Command]:
-        return group.command(name, help=summary, epilog=f"\b\nExample:\n  shoal {kind} {name}{arguments}\n")
+        return group.command(name, help=summary, epilog=examples(f"shoal {kind} {name}{arguments}"))
 
     @command("list", f"List the store's {kind}s with their state and errors.")
     @target_options
@@ -234,7 +232,7 @@ def _add_parked_command(original: click.Command, summary: str) -> None:
             callback=run,
             params=original.params,
             help=summary,
-            epilog=f"\b\nExample:\n  shoal output {original.name} central\n",
+            epilog=examples(f"shoal output {original.name} central"),
         )
     )
 

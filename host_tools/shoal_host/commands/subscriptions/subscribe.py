@@ -18,7 +18,7 @@ from shoal.store.api import Consumer, Store
 from shoal.types import Delivered, SubscriptionType
 from shoal_host.arguments.deprecated import former_option
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.events.selection import any_tag_option, pattern_option, tag_option, type_option
 from shoal_host.commands.subscriptions.start_options import after_option, from_option, start
 from shoal_host.terminal.exits import one_line, visible
@@ -31,13 +31,12 @@ logging.getLogger("shoal.client.subscriptions").addHandler(logging.NullHandler()
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal subscribe kitchen-projection board-kitchen
-  shoal subscribe alarms --type alarm-raised --from end
-  shoal subscribe hot --payload '{"celsius": {"$gt": 30}}' --json | jq .data
-  shoal subscribe alarms
-"""
+    epilog=examples(
+        "shoal subscribe kitchen-projection board-kitchen",
+        "shoal subscribe alarms --type alarm-raised --from end",
+        'shoal subscribe hot --payload \'{"celsius": {"$gt": 30}}\' --json | jq .data',
+        "shoal subscribe alarms",
+    )
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.argument("stream_id", metavar="[STREAM]", type=NAME, required=False)

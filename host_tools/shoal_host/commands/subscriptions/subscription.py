@@ -20,7 +20,7 @@ from shoal.types import (
 )
 from shoal_host.arguments.deprecated import former_option
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.subscriptions.start_options import START
 from shoal_host.commands.subscriptions.watch import watch
 from shoal_host.terminal.exits import json_document, visible
@@ -37,13 +37,7 @@ def subscription() -> None:
 subscription.add_command(watch)
 
 
-@subscription.command(
-    "list",
-    epilog="""\b
-Example:
-  shoal subscription list
-""",
-)
+@subscription.command("list", epilog=examples("shoal subscription list"))
 @target_options
 def list_(target: Target, *, as_json: bool) -> None:
     """List the subscriptions with their lag and parked events.
@@ -76,12 +70,7 @@ def list_(target: Target, *, as_json: bool) -> None:
             )
 
 
-@subscription.command(
-    epilog="""\b
-Example:
-  shoal subscription show alarms
-"""
-)
+@subscription.command(epilog=examples("shoal subscription show alarms"))
 @click.argument("name", metavar="NAME", type=NAME)
 @target_options
 def show(target: Target, name: str, *, as_json: bool) -> None:
@@ -101,11 +90,10 @@ def show(target: Target, name: str, *, as_json: bool) -> None:
 
 @subscription.command(
     "set",
-    epilog="""\b
-Examples:
-  shoal subscription set alarms max_retries=3 ack_timeout_ms=60000
-  shoal subscription set alarms 'backoff_ms=[1000, 60000]' strategy=by_stream
-""",
+    epilog=examples(
+        "shoal subscription set alarms max_retries=3 ack_timeout_ms=60000",
+        "shoal subscription set alarms 'backoff_ms=[1000, 60000]' strategy=by_stream",
+    ),
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.argument("settings", metavar="OPTION=VALUE...", nargs=-1, required=True)
@@ -122,12 +110,7 @@ def set_(target: Target, name: str, settings: tuple[str, ...], *, as_json: bool)
         click.echo(f"{visible(name)}: {', '.join(f'{key} is {_shown(options[key])}' for key in options)}")
 
 
-@subscription.command(
-    epilog="""\b
-Example:
-  shoal subscription delete alarms
-"""
-)
+@subscription.command(epilog=examples("shoal subscription delete alarms"))
 @click.argument("name", metavar="NAME", type=NAME)
 @target_options
 def delete(target: Target, name: str, *, as_json: bool) -> None:
@@ -139,12 +122,7 @@ def delete(target: Target, name: str, *, as_json: bool) -> None:
     print_result({"name": name}, f"deleted the subscription {visible(name)}", as_json=as_json)
 
 
-@subscription.command(
-    epilog="""\b
-Example:
-  shoal subscription parked alarms --count 20
-"""
-)
+@subscription.command(epilog=examples("shoal subscription parked alarms --count 20"))
 @click.argument("name", metavar="NAME", type=NAME)
 @click.option(
     "--after", type=click.IntRange(0), default=0, metavar="POSITION", help="Events after this position."
@@ -182,12 +160,11 @@ def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) 
 
 
 @subscription.command(
-    epilog="""\b
-Examples:
-  shoal subscription replay alarms
-  shoal subscription replay alarms --count 1
-  shoal subscription replay alarms --position 1200
-"""
+    epilog=examples(
+        "shoal subscription replay alarms",
+        "shoal subscription replay alarms --count 1",
+        "shoal subscription replay alarms --position 1200",
+    )
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.option("--count", type=click.IntRange(1), help="Replay only this many events, the oldest first.")
@@ -212,11 +189,7 @@ def replay(target: Target, name: str, *, count: int | None, position: int | None
 
 
 @subscription.command(
-    epilog="""\b
-Examples:
-  shoal subscription skip alarms --position 1200
-  shoal subscription skip alarms
-"""
+    epilog=examples("shoal subscription skip alarms --position 1200", "shoal subscription skip alarms")
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.option("--position", type=click.IntRange(1), help="Skip only the event at this position.")
@@ -236,11 +209,7 @@ def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> N
 
 
 @subscription.command(
-    epilog="""\b
-Examples:
-  shoal subscription reset alarms beginning
-  shoal subscription reset alarms 1200
-"""
+    epilog=examples("shoal subscription reset alarms beginning", "shoal subscription reset alarms 1200")
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.argument("to", metavar="TO", type=START)

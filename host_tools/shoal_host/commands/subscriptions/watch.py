@@ -16,7 +16,7 @@ from shoal.model.machine.commands import Definition
 from shoal.model.rows import Row
 from shoal.store.api import Store
 from shoal.types import CaughtUp, Event, Subscription
-from shoal_host.arguments.options import NAME, Target, target_options, with_store
+from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.subscriptions.start_options import after_option, from_option, start
 from shoal_host.terminal.output import note_connection, print_event, print_json
 
@@ -24,12 +24,11 @@ _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal subscription watch alarms
-  shoal subscription watch alarms --from end
-  shoal subscription watch alarms --after 1000 --count 10 --json | jq .data
-"""
+    epilog=examples(
+        "shoal subscription watch alarms",
+        "shoal subscription watch alarms --from end",
+        "shoal subscription watch alarms --after 1000 --count 10 --json | jq .data",
+    )
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @from_option
