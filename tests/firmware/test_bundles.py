@@ -25,6 +25,7 @@ from shoal_host.image.keys import (
     rotate_keys,
 )
 from shoal_host.image.programs import run
+from shoal_host.ota.bundles import open_bundle
 from shoal_host.terminal.exits import CONFLICT, DAMAGED, DENIED, USAGE, Failure
 from tests.support.fixtures.bundles import BOOT, ROOT, small_bundle, small_image
 from tests.support.fixtures.firmware import RELEASE
@@ -77,6 +78,15 @@ def test_a_bundle_names_the_python_of_its_root_file_system_also_when_signed_agai
     shoal("image sign 1.raucb --keys keys")
     assert read_bundle(BUNDLE).python == "3.13"
     assert read_bundle(small_bundle(Path("2.raucb"), KEYS)).python is None
+
+
+@pytest.mark.parametrize("python", [None, "3.13"])
+def test_a_bundle_names_its_interfaces_also_when_signed_again(python, monkeypatch):
+    monkeypatch.setattr("shoal_host.image.bundles._python_in", lambda _root: python)
+    small_bundle(BUNDLE, KEYS, msgspec.structs.replace(RELEASE, interfaces=("1-wire", "spi")))
+    assert "enables  1-wire, spi" in shoal("image inspect 1.img")
+    assert "enables  1-wire, spi" in shoal("image sign 1.raucb --keys keys")
+    assert (open_bundle(BUNDLE).python, open_bundle(BUNDLE).interfaces) == (python, ("1-wire", "spi"))
 
 
 def test_development_keys_and_other_keys_do_not_mix():

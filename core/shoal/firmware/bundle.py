@@ -23,6 +23,8 @@ A `meta` section is not used, because RAUC 1.8 refuses to sign one.
 """
 PYTHON_PREFIX: Final = "Python "
 """The prefix of the firmware's version of Python, which is stored in the manifest's `description` field."""
+INTERFACES_PREFIX: Final = "interfaces "
+"""The prefix of the enabled interfaces, which follow in the same field after a comma."""
 
 # The path to the manifest in a CMS signature (RFC 5652). Each entry lists the DER tags of consecutive elements at one
 # level of nesting. The parser descends into the last of those elements.
@@ -45,6 +47,7 @@ class Bundle(NamedTuple):
 
     `feature_level` is the highest feature level (data format version) that the bundled firmware can read.
     `python` is a version such as `3.13`, or None if the bundle does not name it.
+    `interfaces` has the same meaning as in `Release`.
     """
 
     compatible: str
@@ -56,6 +59,7 @@ class Bundle(NamedTuple):
     salt: bytes
     root_hash: bytes
     python: str | None = None
+    interfaces: tuple[str, ...] = ()
 
 
 def read_bundle(path: Path) -> Bundle:
@@ -132,7 +136,9 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
     payload_bytes = signature_offset - tree_bytes
     if payload_bytes <= 0 or payload_bytes % BLOCK_BYTES:
         raise ValueError("its size does not match its manifest")
-    python = re.fullmatch(PYTHON_PREFIX + r"(3\.[0-9]{1,3})", values.get(("[update]", "description"), ""))
+    description = values.get(("[update]", "description"), "")
+    python = re.match(PYTHON_PREFIX + r"(3\.[0-9]{1,3})(,|$)", description)
+    interfaces = re.search(INTERFACES_PREFIX + "([a-z0-9 -]{1,128})", description)
     return Bundle(
         compatible=field("update", "compatible", _NAME),
         version=field("update", "version", _NAME),
@@ -148,4 +154,5 @@ def _parse_manifest(text: str, signature_offset: int) -> Bundle:
         salt=bytes.fromhex(field("bundle", "verity-salt", _DIGEST)),
         root_hash=bytes.fromhex(field("bundle", "verity-hash", _DIGEST)),
         python=python[1] if python else None,
+        interfaces=tuple(interfaces[1].split()) if interfaces else (),
     )

@@ -15,6 +15,7 @@ class Release(msgspec.Struct, frozen=True):
     - `built_s`: the Unix timestamp of the firmware's sources. After boot, the board's clock is at least this time.
     - `selector`: the mechanism that chooses the slot to boot.
     - `feature_level`: the highest feature level (data format version) that this firmware can read.
+    - `interfaces`: the optional interfaces of the pin header that `shoal image build --enable` turned on.
     """
 
     board: str
@@ -22,6 +23,7 @@ class Release(msgspec.Struct, frozen=True):
     built_s: int
     selector: Selector
     feature_level: int
+    interfaces: tuple[str, ...] = ()
 
     @property
     def compatible(self) -> str:

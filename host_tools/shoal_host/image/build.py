@@ -28,6 +28,7 @@ from shoal_host.image.compilers import (
 )
 from shoal_host.image.downloads import install_wheels, unpack_debian
 from shoal_host.image.keys import KEYRING_FILE
+from shoal_host.image.pi_hardware import ALWAYS_ON
 from shoal_host.image.programs import require, run
 from shoal_host.image.sbom import SBOM_FILE, make_sbom
 from shoal_host.image.sources import NATIVE_SOURCES, SOURCES, card_layout, recipe
@@ -51,9 +52,12 @@ _BASE_MODULES: Final = (
 _NOT_IN_BASE: Final = ("README.md", "system.conf.in")
 
 
-def new_release(board: str, version: str, selector: Selector = "u-boot") -> Release:
+def new_release(
+    board: str, version: str, selector: Selector = "u-boot", interfaces: Collection[str] = ()
+) -> Release:
     """Return the `Release` for an image of the running shoal. The build time is fixed, for reproducibility."""
-    return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL)
+    optional = tuple(sorted(set(interfaces) - {ALWAYS_ON}))
+    return Release(board, version, BUILD_EPOCH_US // 1_000_000, selector, LATEST_LEVEL, optional)
 
 
 def build_image(
@@ -64,13 +68,11 @@ def build_image(
     cache: Path,
     step: Callable[[str], None],
     overlay: Path | None = None,
-    interfaces: Collection[str] = (),
     refresh: bool = False,
 ) -> None:
     """Write an image, and its SBOM beside it. `step` receives progress messages. Raises Failure, OSError.
 
     The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
-    `interfaces` names the interfaces of a Raspberry Pi's pin header to turn on.
     """
     require(
         "mmdebstrap",
@@ -101,7 +103,7 @@ def build_image(
         _make_squashfs(work / "root", work / "root-a", release.built_s)
         step("writing the image")
         make_fat(base / "bootloader", work / "bootloader", release.built_s)
-        boot = make_boot(recipe().boards[release.board], base, interfaces, work / "boot")
+        boot = make_boot(recipe().boards[release.board], base, release.interfaces, work / "boot")
         make_fat(boot, work / "boot-a", release.built_s)
         assemble(card_layout(), release, {path.name: path for path in work.iterdir()}, output, keyring)
         shutil.copyfile(work / "root" / SBOM_FILE, output.with_suffix(".sbom.json"))

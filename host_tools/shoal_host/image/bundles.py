@@ -7,6 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from shoal.firmware.bundle import (
+    INTERFACES_PREFIX,
     LEVEL_PREFIX,
     PYTHON_PREFIX,
     SLOT_CLASSES,
@@ -116,7 +117,10 @@ def _python_in(root: Path) -> str | None:
 
 
 def _manifest(release: Release | Bundle, python: str | None) -> str:
-    description = f"description={PYTHON_PREFIX}{python}\n" if python else ""
+    facts = [PYTHON_PREFIX + python] if python else []
+    if release.interfaces:
+        facts.append(INTERFACES_PREFIX + " ".join(release.interfaces))
+    description = f"description={', '.join(facts)}\n" if facts else ""
     return (
         f"[update]\ncompatible={release.compatible}\nversion={release.version}\n{description}"
         f"build={LEVEL_PREFIX}{release.feature_level}\n[bundle]\nformat=verity\n"

@@ -18,6 +18,9 @@ FROM_FIRMWARE: Final = (
 )
 """The properties that the Pi's firmware sets at boot. U-Boot itself adds the memory size and the MAC address."""
 
+ALWAYS_ON: Final = "i2c"
+"""The interface that needs no `--enable`, because earlier releases had it without an option."""
+
 # The image has no drivers for graphics, sound, cameras and Bluetooth. The console on HDMI needs none.
 _UNUSED: Final = (
     *("*-hdmi", "*-hdmi[01]", "*-hvs", "*-pixelvalve?", "*-txp", "*-v3d", "*-vc[45]", "*-vec"),
@@ -49,7 +52,7 @@ def adapt_for_linux(tree: DeviceTree, interfaces: Collection[str]) -> None:
     tree.root.add("system", {"linux,revision": 0})
     tree.root.add("chosen", {"kaslr-seed": (0, 0)})
     for name, enable in INTERFACES.items():
-        if name in interfaces or name == "i2c":  # earlier releases had I2C without an option
+        if name in interfaces or name == ALWAYS_ON:
             enable(tree)
 
 

@@ -27,6 +27,7 @@ class BundleFile(NamedTuple):
     compatible: str
     firmware: Firmware
     python: str | None = None
+    interfaces: tuple[str, ...] = ()
 
 
 def open_bundle(path: Path) -> BundleFile:
@@ -39,7 +40,7 @@ def open_bundle(path: Path) -> BundleFile:
         ) from error
     sha256 = sha256_of(path)
     firmware = Firmware(bundle.version, bundle.feature_level, sha256)
-    return BundleFile(path, sha256, bundle.compatible, firmware, bundle.python)
+    return BundleFile(path, sha256, bundle.compatible, firmware, bundle.python, bundle.interfaces)
 
 
 class Sender:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
 from shoal_host.ota.board import require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
-from shoal_host.ota.compiled_packages import check_packages
+from shoal_host.ota.preflight import check_interfaces, check_packages
 from shoal_host.terminal.exits import USAGE, Failure
 
 
@@ -19,9 +19,16 @@ class Goal:
     """
 
     def __init__(
-        self, bundles: Sequence[BundleFile], back_to: str | None, *, force: bool, ignore_app: bool = False
+        self,
+        bundles: Sequence[BundleFile],
+        back_to: str | None,
+        *,
+        force: bool,
+        ignore_app: bool = False,
+        disable: Collection[str] = (),
     ) -> None:
         self._bundles = {each.compatible: each for each in bundles}
+        self._disable = disable
         self.back_to = back_to
         self.force = force
         self.ignore_app = ignore_app
@@ -59,8 +66,10 @@ class Goal:
             f"{status.system.name} does not have version {self.back_to}: roll out its bundle instead", USAGE
         )
 
-    def check_apps(self, boards: Iterable[DeviceStatus]) -> None:
-        """Name the programs that need new packages for the intended firmware, as `check_packages` does."""
+    def preflight(self, boards: Collection[DeviceStatus]) -> None:
+        """Check that the intended firmware keeps each board's interfaces, and can load its program's packages."""
+        if not self.back_to:
+            check_interfaces([(each, self.bundle_for(each)) for each in boards], self._disable)
         changes = [
             (each, self.firmware_for(each), None if self.back_to else self.bundle_for(each).python)
             for each in boards

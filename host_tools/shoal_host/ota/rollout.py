@@ -102,7 +102,7 @@ class _Rollout:
             if self.plan.restart is not None:
                 await self._take_over(self.plan.restart, resume=resume)
             found = await self._healthy()
-            self.goal.check_apps(found.devices.values())
+            self.goal.preflight(found.devices.values())
             await self._step(found)
             while self.plan.state == "running":
                 await self._step(await self._healthy())

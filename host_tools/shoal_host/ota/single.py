@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, replace
 from urllib.parse import urlsplit
 
@@ -13,7 +14,7 @@ from shoal_host.admin.cluster_client import ClusterClient, open_cluster
 from shoal_host.arguments.options import DEFAULT_URL, Target
 from shoal_host.ota.board import Board, failure_count, require_suitable, update_of
 from shoal_host.ota.bundles import BundleFile
-from shoal_host.ota.compiled_packages import check_packages
+from shoal_host.ota.preflight import check_interfaces, check_packages
 from shoal_host.ota.survey import prepare_restart
 from shoal_host.terminal.exits import NOT_FOUND, USAGE, Failure
 
@@ -31,7 +32,9 @@ class SingleUpdate:
     allow_outage: bool
     ignore_app: bool = False
 
-    async def push(self, bundle: BundleFile, *, force: bool, reboot: bool) -> tuple[DeviceStatus, int]:
+    async def push(
+        self, bundle: BundleFile, *, force: bool, reboot: bool, disable: Collection[str] = ()
+    ) -> tuple[DeviceStatus, int]:
         """Install `bundle` on the board. Return the board's final status and the number of bytes sent."""
         async with open_cluster(self.target) as cluster:
             board, store_url = await self._find(cluster)
@@ -40,6 +43,7 @@ class SingleUpdate:
             if update.running == bundle.firmware and (update.phase == "trying" or not force):
                 await board.until_confirmed(bundle.firmware, failure_count(board.status))
                 return board.status, 0
+            check_interfaces([(board.status, bundle)], disable)
             check_packages(
                 [(board.status, bundle.firmware, bundle.python)], ignore_app=self.ignore_app or not reboot
             )

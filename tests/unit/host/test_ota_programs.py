@@ -11,7 +11,7 @@ from shoal.firmware.status import ServiceStatus, SystemStatus
 from shoal.firmware.update import Firmware, UpdateStatus
 from shoal_host.ota import waiting
 from shoal_host.ota.board import Board
-from shoal_host.ota.compiled_packages import check_packages
+from shoal_host.ota.preflight import check_packages
 from shoal_host.ota.rollout import _app_began_to_fail
 from shoal_host.terminal.exits import Failure
 from tests.support.fixtures.cli import run

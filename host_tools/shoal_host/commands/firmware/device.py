@@ -33,6 +33,8 @@ def _status_lines(found: DeviceStatus) -> Iterator[str]:
     system = found.system
     yield f"{system.name}: version {system.release.version} for {system.release.board}, slot {system.slot}"
     yield f"The store is {'ready' if system.store_ready else 'not ready'}, and the data partition is {system.data}."
+    if system.release.interfaces:
+        yield f"Enabled interfaces: {', '.join(system.release.interfaces)}"
     if system.repair:
         yield "The board is waiting for repair."
     for name, service in sorted(system.services.items()):

@@ -111,13 +111,12 @@ def build(
         )
     with steps(quiet=as_json) as step:
         build_image(
-            new_release(board, version),
+            new_release(board, version, interfaces=enable),
             output,
             keyring=read_certificates(keys or development_keys()).keyring,
             cache=default_cache(),
             step=step,
             overlay=overlay,
-            interfaces=enable,
             refresh=refresh,
         )
         remember_version(output)
@@ -215,6 +214,7 @@ def _show_bundle(file: Path, keys: Path, *, as_json: bool) -> None:
             "compatible": found.compatible,
             "version": found.version,
             "feature_level": found.feature_level,
+            "interfaces": found.interfaces,
         }
         print_json(
             {
@@ -231,6 +231,8 @@ def _show_bundle(file: Path, keys: Path, *, as_json: bool) -> None:
     )
     click.echo(f"size     {size / 1e6:.0f} MB")
     click.echo(f"data     up to feature level {found.feature_level}")
+    if found.interfaces:
+        click.echo(f"enables  {', '.join(found.interfaces)}")
     click.echo(f"signed   by {describe_keyring(keyring)}")
     click.echo(f"SHA-256  {digest}")
 
@@ -254,6 +256,8 @@ def _show(file: Path, *, as_json: bool) -> None:
     click.echo(one_line(f"{file}: version {release.version} for {release.board}"))
     click.echo(f"size     {manifest.size / 1e6:.0f} MB, of which {used / 1e6:.0f} MB are used")
     click.echo(f"board    {name or 'not provisioned yet'}")
+    if release.interfaces:
+        click.echo(one_line(f"enables  {', '.join(release.interfaces)}"))
     click.echo(f"trusts   {describe_keyring(manifest.keyring)}")
     if digest is not None:
         click.echo(f"SHA-256  {digest}")

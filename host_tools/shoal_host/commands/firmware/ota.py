@@ -55,6 +55,12 @@ _allow_outage: Final = click.option(
 _ignore_app: Final = click.option(
     "--ignore-app", is_flag=True, help="Keep the version even if your own program does not run with it."
 )
+_disable: Final = click.option(
+    "--disable",
+    multiple=True,
+    metavar="INTERFACE",
+    help="Let the update turn off this interface of the pin header, such as 1-wire; can be repeated.",
+)
 _store_url: Final = click.option(
     "--store-url",
     metavar="URL",
@@ -80,9 +86,12 @@ def ota() -> None:
 )
 @_allow_outage
 @_ignore_app
+@_disable
 @_store_url
 @target_options
-def push(*, bundle: Path, force: bool, no_reboot: bool, as_json: bool, **options: Any) -> None:
+def push(
+    *, bundle: Path, force: bool, no_reboot: bool, disable: tuple[str, ...], as_json: bool, **options: Any
+) -> None:
     """Update one board, and wait for the outcome.
 
     If this machine knows the version that the board runs, only the difference is sent. The exit code is 1 if the board
@@ -93,7 +102,7 @@ def push(*, bundle: Path, force: bool, no_reboot: bool, as_json: bool, **options
             "--ignore-app takes effect after the restart: pass it when you push without --no-reboot", USAGE
         )
     started_s, update, file = time.monotonic(), _single(**options), open_bundle(bundle)
-    found, sent_bytes = asyncio.run(update.push(file, force=force, reboot=not no_reboot))
+    found, sent_bytes = asyncio.run(update.push(file, force=force, reboot=not no_reboot, disable=disable))
     seconds = round(time.monotonic() - started_s, 1)
     _show_board(found, as_json=as_json, sent_bytes=sent_bytes, seconds=seconds)
     if not as_json:
@@ -196,7 +205,7 @@ def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:
         metavar="SECONDS",
         help="How long each updated board must keep running before the next board is updated.",
     )
-    return bundles(back_to(watch(_force(_allow_outage(_ignore_app(target_options(command)))))))
+    return bundles(back_to(watch(_force(_allow_outage(_ignore_app(_disable(target_options(command))))))))
 
 
 @ota.command(
@@ -227,10 +236,13 @@ def _roll_out(
     back_to: str | None,
     force: bool,
     ignore_app: bool,
+    disable: tuple[str, ...],
     as_json: bool,
     **options: Any,
 ) -> None:
-    goal = Goal([open_bundle(each) for each in bundles], back_to, force=force, ignore_app=ignore_app)
+    goal = Goal(
+        [open_bundle(each) for each in bundles], back_to, force=force, ignore_app=ignore_app, disable=disable
+    )
     _show_plan(asyncio.run(roll_out(goal=goal, **options)), as_json=as_json)
 
 

@@ -1,13 +1,14 @@
-"""Warns before an update gives a board a version of Python that the user's program was not packed for."""
+"""Checks, before any board is changed, that an update keeps the Python and the interfaces that a program needs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
 from shoal_host.ota.board import app_is_failing, update_of
+from shoal_host.ota.bundles import BundleFile
 from shoal_host.ota.waiting import Narrator
 from shoal_host.terminal.exits import USAGE, Failure
 
@@ -44,3 +45,24 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
                 refused.append(f"On {name}, {problem}.")
     if refused:
         raise Failure(f"no board was changed. {' '.join(refused)} To go ahead, {_REMEDY}", USAGE)
+
+
+def check_interfaces(changes: Iterable[tuple[DeviceStatus, BundleFile]], disable: Collection[str]) -> None:
+    """Raise Failure if a bundle would turn off an interface of its board, unless `disable` names that interface.
+
+    No health check would notice the loss: a program usually keeps running when its sensor is gone.
+    """
+    refused, all_lost = [], set[str]()
+    for status, bundle in changes:
+        if lost := set(status.system.release.interfaces).difference(bundle.interfaces, disable):
+            refused.append(f"{bundle.path} would turn off {', '.join(sorted(lost))} on {status.system.name}.")
+            all_lost |= lost
+    if refused:
+        to_keep, to_drop = (
+            " ".join(f"{option} {name}" for name in sorted(all_lost)) for option in ("--enable", "--disable")
+        )
+        raise Failure(
+            f"no board was changed. {' '.join(refused)} Build the image and its bundle again, and add {to_keep}. "
+            f"If nothing is attached there, run this command with {to_drop}",
+            USAGE,
+        )
