@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import click
 
+from shoal_host.arguments.options import examples
+
 
 @click.command(
     context_settings={"ignore_unknown_options": True, "allow_extra_args": True, "help_option_names": []},
     short_help="Measure this machine, and compare shoal with other stores.",
-    epilog="""\b
-Examples:
-  shoal bench
-  shoal bench --json
-""",
+    epilog=examples("shoal bench", "shoal bench --json"),
 )
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 def bench(arguments: tuple[str, ...]) -> None:

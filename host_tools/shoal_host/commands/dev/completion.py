@@ -7,6 +7,8 @@ from typing import Final
 import click
 from click.shell_completion import BashComplete, FishComplete, ShellComplete, ZshComplete
 
+from shoal_host.arguments.options import examples
+
 _SHELLS: Final[dict[str, type[ShellComplete]]] = {
     "bash": BashComplete,
     "zsh": ZshComplete,
@@ -15,13 +17,12 @@ _SHELLS: Final[dict[str, type[ShellComplete]]] = {
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  eval "$(shoal completion bash)"
-  echo 'eval "$(shoal completion bash)"' >>~/.bashrc
-  echo 'eval "$(shoal completion zsh)"' >>~/.zshrc
-  shoal completion fish >~/.config/fish/completions/shoal.fish
-"""
+    epilog=examples(
+        'eval "$(shoal completion bash)"',
+        "echo 'eval \"$(shoal completion bash)\"' >>~/.bashrc",
+        "echo 'eval \"$(shoal completion zsh)\"' >>~/.zshrc",
+        "shoal completion fish >~/.config/fish/completions/shoal.fish",
+    )
 )
 @click.argument("shell", type=click.Choice(list(_SHELLS)))
 @click.pass_context

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import examples, json_option
 from shoal_host.terminal.exits import ERROR, one_line
 from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.signals import run_until_signalled
@@ -21,14 +21,13 @@ if TYPE_CHECKING:
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal lab
-  shoal lab --nodes 3 --minutes 10 --seed 7
-  shoal lab --nodes 1 --faults kill,slow-disk --data-dir ./lab --json
-  shoal lab --jetstream --minutes 5
-  shoal lab --check ./lab/history.ndjson
-"""
+    epilog=examples(
+        "shoal lab",
+        "shoal lab --nodes 3 --minutes 10 --seed 7",
+        "shoal lab --nodes 1 --faults kill,slow-disk --data-dir ./lab --json",
+        "shoal lab --jetstream --minutes 5",
+        "shoal lab --check ./lab/history.ndjson",
+    )
 )
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Nodes to start.")
 @click.option("--jetstream", is_flag=True, help="Keep the log on three NATS servers, which get faults too.")

@@ -16,7 +16,7 @@ from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 from shoal.system.safe_output import forget_unprinted
-from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, json_option
+from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, examples, json_option
 from shoal_host.commands.dev.up_cluster import up_cluster
 from shoal_host.local.agent import LocalAgent, show_readings
 from shoal_host.local.children import Child, discard
@@ -37,14 +37,13 @@ from shoal_host.terminal.signals import ending_signals
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal up
-  shoal up --agent --open --data-dir ./shoal-data
-  shoal up --listen 127.0.0.1:4600 --json
-  shoal up --nodes 3 --data-dir ./cluster
-  shoal up --nodes 3 --jetstream --data-dir ./cluster-on-nats
-"""
+    epilog=examples(
+        "shoal up",
+        "shoal up --agent --open --data-dir ./shoal-data",
+        "shoal up --listen 127.0.0.1:4600 --json",
+        "shoal up --nodes 3 --data-dir ./cluster",
+        "shoal up --nodes 3 --jetstream --data-dir ./cluster-on-nats",
+    )
 )
 @click.option(
     "--nodes", type=click.IntRange(1, MEMBERS_MAX), default=1, show_default=True, help="Nodes to start."

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import ca_dir_option, json_option
 from shoal_host.cards.contents import Pieces, image_pieces
 from shoal_host.cards.disks import Disk, writable_disks
 from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_ignored_settings
@@ -19,7 +19,6 @@ from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.cards.settings_file import read_settings
 from shoal_host.cards.targets import examine, open_target, require_linux
 from shoal_host.cards.writing import check_size, write_card
-from shoal_host.commands.security.ca_options import ca_dir_option
 from shoal_host.image.card_image import read_manifest
 from shoal_host.image.sources import card_layout
 from shoal_host.terminal.exits import USAGE, Failure, Interrupted, one_line

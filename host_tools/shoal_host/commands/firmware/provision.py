@@ -9,14 +9,13 @@ from msgspec.structs import replace
 
 from shoal.firmware.blocks import Card, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import ca_dir_option, json_option
 from shoal_host.cards.contents import has_booted, partition_tables
 from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_ignored_settings
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.cards.settings_file import SettingsFile, read_settings
 from shoal_host.cards.targets import examine, open_target
 from shoal_host.cards.writing import write_verified
-from shoal_host.commands.security.ca_options import ca_dir_option
 from shoal_host.image.card_image import read_manifest
 from shoal_host.image.sources import card_layout
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
