@@ -382,9 +382,17 @@ class ClusterNode:
 
     async def _follow_interfaces(self, find_addresses: Callable[[], Place]) -> None:
         """Poll this node's addresses and announce changes. While the network is down, keep the previous addresses."""
+        failing = False
         while True:
             await asyncio.sleep(INTERFACES_S)
-            place, before = await asyncio.to_thread(find_addresses), self.members.place
+            try:
+                place, before = await asyncio.to_thread(find_addresses), self.members.place
+            except OSError as error:  # listing the interfaces needs a file descriptor, and none may be free
+                if not failing:
+                    _log.warning("cannot list the network interfaces, so the addresses are kept: %s", error)
+                failing = True
+                continue
+            failing = False
             if place != before and (before.is_local or not place.is_local):
                 _log.info(
                     "the addresses of this node have changed to %s (previously %s)",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -52,6 +53,24 @@ async def test_a_node_with_a_new_address_is_found_through_a_common_peer(cluster:
             await asyncio.sleep(0.05)
     await cluster.start("n3", seeds=seeds)
     await cluster.ready("n3")
+
+
+async def test_a_node_keeps_its_addresses_while_the_interfaces_cannot_be_listed(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.start("n1", bootstrap_expect=1)
+    await cluster.ready("n1")
+    node, attempts = cluster.up["n1"].node, []
+    before = node.members.place
+
+    def without_descriptors(*_: object) -> None:
+        attempts.append(None)
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr(addresses, "reachable_addresses", without_descriptors)
+    await until(lambda: len(attempts) > 2 or node.node.failed.done())
+    assert (node.node.failed.done(), node.members.place) == (False, before)
+    assert caplog.text.count("Too many open files") == 1
 
 
 async def test_seed_addresses_are_enough_behind_published_ports(cluster: InProcessCluster) -> None:
