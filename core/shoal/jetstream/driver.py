@@ -75,9 +75,11 @@ class _ApiError(msgspec.Struct):
     def refusal(self, *, replicated: bool) -> Refusal:
         if self.err_code in _WRONG_SEQUENCE:
             return "sequence"
+        if self.err_code == _SERVER_FULL:
+            return "server full" if replicated else "full"
         # Only these are known to be checked before other servers get the message.
         over_limit = self.err_code in _STORAGE_LIMIT or "maximum bytes exceeded" in self.description
-        return "full" if over_limit or (self.err_code == _SERVER_FULL and not replicated) else "unknown"
+        return "full" if over_limit else "unknown"
 
 
 class _Ack(msgspec.Struct):
@@ -286,7 +288,8 @@ class JetStreamDriver:
     def _on_ack(self, message: Msg, now_ms: int) -> None:
         record_id = int(message.subject.rpartition(".")[2])
         if not message.data:
-            self._log.refused(record_id, "undelivered", "the stream has no leader in NATS", now_ms)
+            reason = "the stream has no leader in NATS: check that its servers run and have free storage"
+            self._log.refused(record_id, "undelivered", reason, now_ms)
         elif (error := (ack := _acks.decode(message.data)).error) is None:
             self._log.acknowledged(record_id, ack.seq, now_ms)
         else:

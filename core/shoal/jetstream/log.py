@@ -39,8 +39,11 @@ FETCH_MAX_MS: Final = 2_000
 _SLOWEST_BYTES_PER_MS: Final = 500
 
 Done = Callable[[Proposed | BaseException], None]
-Refusal = Literal["undelivered", "sequence", "full", "unknown"]
-"""Why an attempt failed: it reached no server, the stream ends elsewhere, or it is full. Otherwise it may be stored."""
+Refusal = Literal["undelivered", "sequence", "full", "server full", "unknown"]
+"""Why an attempt failed: it reached no server, the stream ends elsewhere, or the stream is full.
+
+After the last two, the message may still be stored. "server full" concerns one of several servers.
+"""
 
 
 class Publish(msgspec.Struct, frozen=True, gc=False):
@@ -285,12 +288,14 @@ class JetStreamLog:
         """Handle the failure of one attempt to publish."""
         if (write := self._in_flight(record_id)) is None:
             return
-        write.open_attempts -= why != "unknown"
+        write.open_attempts -= why not in {"server full", "unknown"}
         write.resend_ms = min(write.resend_ms, now_ms + RETRY_MS)
         self.refusal = reason
         if why == "sequence":
             self._must_fetch = True
             self._fetch(now_ms)
+        elif why == "server full":  # appends would queue behind this message, and time out without a cause
+            self._step_down()
         elif not write.open_attempts and write.record.kind != RecordKind.CLAIM:  # it can never be stored
             if why == "full":
                 self._withdraw(write, DiskFull(f"{reason}: give JetStream more storage"), now_ms)

@@ -28,7 +28,7 @@ WINDOW_CHUNKS: Final = 16
 PUBLISH_TIMEOUT_S: Final = 15.0
 DIRECT_GET_TIMEOUT_S: Final = 1.0
 _NO_MESSAGE: Final = 10037
-_FULL: Final = (10047, 10077)
+_FULL: Final = (10002, 10023, 10047, 10077)  # the limits of the account, the server and the stream
 
 
 class Stored(msgspec.Struct, frozen=True):

@@ -345,6 +345,8 @@ async def test_a_full_cluster_is_named_although_the_stream_then_loses_its_leader
     only = await lab.replica("a", lab.servers(3, jetstream="sync_interval: always, max_file_store: 1MB").urls)
     for _ in range(8):
         only.propose(bytes(300_000))
+    await until(lambda: only.driver._server_full)
+    assert not only.driver.serves  # so further appends fail with the cause, and not with an unknown outcome
     await until(lambda: "no leader" in str(only.driver._log.refusal))
     assert "give JetStream more storage" in str(only.driver.obstacle())
 
