@@ -65,7 +65,7 @@ class TokenSync:
         self._woken = asyncio.Event()
         self._last_error = ""
         self.is_current = False
-        """Whether `tokens.json` has been merged with the log since this node started."""
+        """Whether `tokens.json` has been merged with the log. Clear this to make `run` catch up again."""
         self.behind: Callable[[int], tuple[str, ...]] = self._behind
         """Returns the nodes whose token file does not yet reflect a log entry."""
 
@@ -93,7 +93,7 @@ class TokenSync:
     async def run(self, *, catch_up: bool = False) -> None:
         """Synchronise the tokens until cancelled. A persistent error is logged only once.
 
-        With `catch_up`, the first merge waits until this node has applied everything that the cluster has committed.
+        With `catch_up`, a merge that sets `is_current` first waits until this node has applied all committed entries.
         """
         while True:
             self._woken.clear()

@@ -37,6 +37,8 @@ START_S: Final = 5.0
 HAND_OVER_S: Final = 2.0
 LAG_MS_MAX: Final = 5_000
 """A node that lags by more than this is not ready."""
+TOKENS_TRUSTED_MS: Final = 300_000
+"""How long a node without a leader trusts its tokens. This outlasts a restart of NATS."""
 
 _log: Final = logging.getLogger("shoal.jetstream")
 
@@ -57,6 +59,7 @@ class JetStreamNode:
         self._messaging = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
         self._led = False
+        self._had_leader_ms = node.clock.monotonic_ms()
         self._target = (0, node.clock.monotonic_ms())
         """The log index that this node is catching up to, and the time when that index was sampled."""
         self.must_reopen = asyncio.Event()
@@ -163,6 +166,7 @@ class JetStreamNode:
             if (conflict := self._conflict()) and conflict != logged:
                 _log.error("%s", conflict)
             logged = conflict
+            self._expire_tokens()
             if self._applied >= self._target[0]:
                 known = (each.applied_index for each in self.peers.listed().values())
                 self._target = (max([self._driver.known_index, *known]), self.node.clock.monotonic_ms())
@@ -190,16 +194,27 @@ class JetStreamNode:
             await asyncio.sleep(POLL_S)
         await self._tokens.run(catch_up=True)
 
+    def _expire_tokens(self) -> None:
+        """Stop trusting the tokens after a long time without a leader, until they were merged with the log again.
+
+        `shoal tokens revoke` cannot name a node that is cut off, because there is no list of members.
+        """
+        now_ms = self.node.clock.monotonic_ms()
+        if now_ms - self._had_leader_ms > TOKENS_TRUSTED_MS:
+            self._tokens.is_current = False
+        if self._driver.leader is not None:
+            self._had_leader_ms = now_ms
+
     def _without_tokens(self, index: int) -> tuple[str, ...]:
         return tuple(sorted(name for name, each in self.peers.listed().items() if each.tokens_index < index))
 
     def token_obstacle(self) -> Unavailable | None:
-        """Return an error until this node has the log's tokens. Its own file may lack some, or hold revoked ones."""
+        """Return an error unless this node has the log's tokens. Its own file may lack some, or hold revoked ones."""
         if self._tokens.is_current:
             return None
         cause = self._log_obstacle()
         why = "try again" if cause is None else cause.detail
-        return Unavailable(f"this node has not yet read the access tokens from the log: {why}")
+        return Unavailable(f"this node must first read the current access tokens from the log: {why}")
 
     # -- shoal.http.leader_proxy.Leader ----------------------------------------------------------
 

@@ -257,6 +257,29 @@ async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster
     await until(lambda: not first.node._tokens._record.waits_for, poll_s=0.01)
 
 
+@pytest.mark.slow
+async def test_a_node_that_stays_cut_off_refuses_tokens_until_it_has_read_the_log_again(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(service, "TICK_S", 0.02)
+    monkeypatch.setattr("shoal.http.protocol.auth.FRESH_S", 0)
+    monkeypatch.setattr("shoal.jetstream.log.CUT_OFF_MS", 400)
+    with nats_servers(tmp_path / "nats") as nats:
+        async with jetstream_cluster(tmp_path, nats.urls) as cluster:
+            only = await cluster.start("n1")
+            headers = tokens.bearer(await tokens.add(tmp_path / "n1", "admin"))
+            await until(lambda: only.node.node.shared_tokens.tokens, poll_s=0.01)
+            nats.servers[0].kill()
+            path = "/v1/events?consistency=local"
+            await until(lambda: only.node.node.consensus.leader is None, poll_s=0.01)
+            assert (await only.http.call("GET", path, headers=headers)).status == 200
+            monkeypatch.setattr(service, "TOKENS_TRUSTED_MS", 200)
+            refused = await eventually(only.http, path, lambda reply: reply.status == 503, headers=headers)
+            assert "no connection to NATS" in refused.json["detail"]
+            await asyncio.to_thread(nats.servers[0].start)
+            await eventually(only.http, path, lambda reply: reply.status == 200, headers=headers)
+
+
 @pytest.mark.soak
 async def test_every_node_can_be_thrown_away(cluster):
     first, second = await cluster.grow(2)
