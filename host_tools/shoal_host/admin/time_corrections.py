@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
-
-import click
 
 from shoal.errors import InvalidRequest
 from shoal.store.api import Store
@@ -27,39 +24,16 @@ def read_shift(text: str) -> int:
     return -shift_us if compact.startswith("-") else shift_us
 
 
-class Shift(click.ParamType[int]):
-    """A Click type that parses a shift into the microseconds to add to the timestamps of events."""
-
-    name = "SHIFT"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        try:
-            return value if isinstance(value, int) else read_shift(value)
-        except ValueError as error:
-            return self.fail(str(error), param, ctx)
-
-
-class TimeSpan(click.ParamType[tuple[int, int]]):
-    """A Click type that parses `TIME..TIME` into a pair of microseconds since 1970."""
-
-    name = "TIME..TIME"
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> tuple[int, int]:
-        if isinstance(value, tuple):
-            return value
-        since, dots, until = str(value).partition("..")
-        if not dots:
-            return self.fail("write two times, such as 2028-01-25..2028-01-26", param, ctx)
-        now = datetime.now(UTC)
-        try:
-            begin, end = read_time(since, "since", now), read_time(until, "until", now)
-        except ValueError as error:
-            return self.fail(str(error), param, ctx)
-        if begin > end:
-            return self.fail(f"{value!r} ends before it begins: write the earlier time first", param, ctx)
-        return begin, end
+def read_time_span(text: str) -> tuple[int, int]:
+    """Parse `TIME..TIME` into a pair of microseconds since 1970. Raises ValueError."""
+    since, dots, until = text.partition("..")
+    if not dots:
+        raise ValueError("write two times, such as 2028-01-25..2028-01-26")
+    now = datetime.now(UTC)
+    begin, end = read_time(since, "since", now), read_time(until, "until", now)
+    if begin > end:
+        raise ValueError(f"{text!r} ends before it begins: write the earlier time first")
+    return begin, end
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from itertools import takewhile
@@ -89,39 +90,6 @@ def _addresses(ctx: click.Context, param: click.Parameter, urls: tuple[str, ...]
 
 _TARGET_OPTIONS: Final = (
     click.option(
-        "--store",
-        type=NAME,
-        default="main",
-        envvar="SHOAL_STORE",
-        show_envvar=True,
-        show_default=True,
-        metavar="NAME",
-        help="Name of the store.",
-    ),
-    click.option(
-        "--token",
-        envvar="SHOAL_TOKEN",
-        show_envvar=True,
-        metavar="TEXT",
-        help="Access token. Other users can see options with `ps`, so prefer --token-file or the environment.",
-    ),
-    click.option(
-        "--token-file",
-        type=click.Path(dir_okay=False, path_type=Path),
-        envvar="SHOAL_TOKEN_FILE",
-        show_envvar=True,
-        metavar="FILE",
-        help="File that contains the access token; --token takes precedence.",
-    ),
-    click.option(
-        "--ca-file",
-        type=click.Path(dir_okay=False, path_type=Path),
-        envvar="SHOAL_CA_FILE",
-        show_envvar=True,
-        metavar="FILE",
-        help="Certificate authority to trust for HTTPS, such as the ca.pem of a cluster.",
-    ),
-    click.option(
         "--url",
         multiple=True,
         default=[DEFAULT_URL],
@@ -132,7 +100,47 @@ _TARGET_OPTIONS: Final = (
         callback=_addresses,
         help="Address of a node. Repeat it to name several; in SHOAL_URL, separate them with spaces.",
     ),
+    click.option(
+        "--ca-file",
+        type=click.Path(dir_okay=False, path_type=Path),
+        envvar="SHOAL_CA_FILE",
+        show_envvar=True,
+        metavar="FILE",
+        help="Certificate authority to trust for HTTPS, such as the ca.pem of a cluster.",
+    ),
+    click.option(
+        "--token-file",
+        type=click.Path(dir_okay=False, path_type=Path),
+        envvar="SHOAL_TOKEN_FILE",
+        show_envvar=True,
+        metavar="FILE",
+        help="File that contains the access token; --token takes precedence.",
+    ),
+    click.option(
+        "--token",
+        envvar="SHOAL_TOKEN",
+        show_envvar=True,
+        metavar="TEXT",
+        help="Access token. Other users can see options with `ps`, so prefer --token-file or the environment.",
+    ),
+    click.option(
+        "--store",
+        type=NAME,
+        default="main",
+        envvar="SHOAL_STORE",
+        show_envvar=True,
+        show_default=True,
+        metavar="NAME",
+        help="Name of the store.",
+    ),
 )
+
+
+def with_options(command: Callable[..., Any], *options: Callable[..., Any]) -> Callable[..., Any]:
+    """Apply option decorators to a command. The help lists the options in the given order."""
+    for option in reversed(options):
+        command = option(command)
+    return command
 
 
 def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -153,25 +161,18 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
             token = token_in(token_file, "--token-file")
         return command(target=Target(url, token, store, ca_file), **rest)
 
-    options = with_target
-    for option in _TARGET_OPTIONS:
-        options = option(options)
-    return json_option(options)
+    return with_options(with_target, json_option, *_TARGET_OPTIONS)
 
 
-def json_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add --json. The command receives `as_json`, and errors are then printed as JSON too."""
-
-    def remember(ctx: click.Context, param: click.Parameter, value: bool) -> bool:  # noqa: ARG001, FBT001
-        ctx.meta[_JSON] = value
-        return value
-
-    option = click.option(
-        "--json", "as_json", is_flag=True, help="Print JSON, for programs.", callback=remember
-    )
-    return option(command)
+def _remember_json(ctx: click.Context, _param: click.Parameter, value: bool) -> bool:  # noqa: FBT001
+    """Record --json in the context, so that errors are printed as JSON too."""
+    ctx.meta[_JSON] = value
+    return value
 
 
+json_option: Final = click.option(
+    "--json", "as_json", is_flag=True, help="Print JSON, for programs.", callback=_remember_json
+)
 data_dir_option: Final = click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
@@ -214,3 +215,28 @@ def with_store(target: Target, use: Callable[[Store], Awaitable[T]]) -> T:
             return await use(store)
 
     return asyncio.run(run())
+
+
+class _FormerOption(click.Option):
+    """A hidden alias for a renamed option. `now` is the option's current name, which error messages use."""
+
+    def __init__(self, spellings: Sequence[str], *, now: str) -> None:
+        super().__init__(spellings, hidden=True, expose_value=False, help=f"Former spelling of {now}.")
+        self.now = now
+
+    def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
+        option = copy.copy(next(param for param in ctx.command.params if self.now in param.opts))
+        option.opts = self.opts
+        option.add_to_parser(parser, ctx)
+
+
+def former_option(spelling: str, *, now: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Add the old name `spelling` as a hidden alias for an option. `now` is the option's current name."""
+    return click.option(spelling, cls=_FormerOption, now=now)
+
+
+def former_command(group: click.Group, name: str, command: click.Command) -> None:
+    """Make `group` accept `name` as an alias for a command that has moved."""
+    moved = copy.copy(command)
+    moved.hidden = True
+    group.add_command(moved, name)

@@ -20,7 +20,7 @@ from shoal.base.text import escape_controls, escape_lines
 from shoal.errors import ShoalError
 from shoal.model.event_json import printed_payload
 from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
-from shoal.types import CBOR, JSON, Appended, Event, timestamp
+from shoal.types import CBOR, JSON, Event, timestamp
 from shoal_host.terminal.exits import json_document, one_line, visible
 
 
@@ -37,15 +37,9 @@ def print_result(document: Any, *lines: str, as_json: bool) -> None:
         click.echo("\n".join(map(one_line, lines)))
 
 
-def appended_fields(result: Appended) -> dict[str, Any]:
-    """Return the result of an append as a dict with the same fields as in the HTTP API."""
-    return {
-        "stream_id": result.stream_id,
-        "first_version": result.first_version,
-        "version": result.version,
-        "position": result.position,
-        "duplicate": result.duplicate,
-    }
+def value_text(value: object) -> str:
+    """Return a string unchanged, and any other value as JSON."""
+    return value if isinstance(value, str) else json_document(value).decode()
 
 
 def brief_payload(raw: bytes, content_type: str | None) -> str:

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import click
 import pytest
 from click.testing import CliRunner
 
@@ -21,7 +20,7 @@ from shoal.node.shared_clock import TIME_FILE, keep_time, read_time
 from shoal.server.shoald import Shoald
 from shoal.testing.clock import FakeClock
 from shoal.types import timestamp
-from shoal_host.admin.time_corrections import TimeSpan, read_shift, shown_shift
+from shoal_host.admin.time_corrections import read_shift, read_time_span, shown_shift
 from shoal_host.commands.cluster import cluster_time
 from shoal_host.group import main
 from tests.support.fixtures.cluster import Member, in_process_cluster, until
@@ -194,8 +193,8 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
 
 
 def test_a_span_of_time_that_ends_before_it_begins_is_refused() -> None:
-    with pytest.raises(click.BadParameter, match="ends before it begins"):
-        TimeSpan().convert("2028-01-26..2028-01-25", None, None)
+    with pytest.raises(ValueError, match="ends before it begins"):
+        read_time_span("2028-01-26..2028-01-25")
 
 
 @pytest.mark.parametrize(

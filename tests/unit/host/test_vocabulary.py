@@ -8,7 +8,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from shoal_host.arguments.deprecated import former_option
+from shoal_host.arguments.options import former_option
 from tests.support.fixtures.cli import COMMANDS, run
 
 SHARED = {"--type", "--tag", "--any-tag", "--pattern", "--since", "--until", "--backward", "--data-dir"}

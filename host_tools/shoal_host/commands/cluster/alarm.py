@@ -12,7 +12,7 @@ import msgspec
 from shoal.alarms.rules import MAX_TARGETS, MAX_TYPES, TEXT_CHARACTERS, URL_CHARACTERS, AlarmRule
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.events.selection import type_option
+from shoal_host.arguments.selection import type_option
 from shoal_host.terminal.exits import ERROR, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 

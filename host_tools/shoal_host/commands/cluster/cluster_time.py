@@ -10,9 +10,17 @@ import click
 
 from shoal.base.clock import kernel_synchronised
 from shoal.errors import InvalidRequest, NotFound, Unavailable, Unreachable
+from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
 from shoal_host.admin.cluster_client import ClusterClient, View, with_cluster
-from shoal_host.admin.time_corrections import EventRange, Shift, TimeSpan, at_positions, of_time, shown_shift
+from shoal_host.admin.time_corrections import (
+    EventRange,
+    at_positions,
+    of_time,
+    read_shift,
+    read_time_span,
+    shown_shift,
+)
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
@@ -35,7 +43,7 @@ _APART_MS: Final = 1_000
 @click.option("--now", is_flag=True, help="Set the nodes to the time of this machine.")
 @click.option(
     "--events-of",
-    type=TimeSpan(),
+    type=read_time_span,
     metavar="TIME..TIME",
     help="Correct the events whose times are in this range.",
 )
@@ -46,7 +54,7 @@ _APART_MS: Final = 1_000
     metavar="N",
     help="Last position to correct; by default the latest.",
 )
-@click.option("--shift", type=Shift(), metavar="SHIFT", help="Time to add, such as -400d or +1h30m.")
+@click.option("--shift", type=read_shift, metavar="SHIFT", help="Time to add, such as -400d or +1h30m.")
 @click.option("--take-back", type=NAME, metavar="ID", help="Undo a correction.")
 @click.option("--yes", is_flag=True, help="Do not ask. For scripts.")
 @target_options
@@ -136,7 +144,7 @@ def _show(target: Target, *, now: bool, as_json: bool) -> None:
         click.echo(one_line(f"correction {each['id']}: {event_range} by {shown_shift(each['shift_us'])}"))
     for each in view["events_ahead"]:
         positions = f"positions {each['from_position']} to {each['to_position']}"
-        until = local_time(_microseconds(each["until"]))
+        until = local_time(parse_timestamp(each["until"], "time"))
         click.echo(
             one_line(
                 f"the events at {positions} of store {each['store']} are dated in the future, up to {until}: if a "
@@ -172,10 +180,6 @@ async def _ask_first_node(client: ClusterClient, *, set_time: bool) -> View:
 def _row(node: dict[str, Any]) -> tuple[object, ...]:
     if node["time"] is None:
         return (node["id"], "not known", "", "", "")
-    shown = local_time(_microseconds(node["time"]))
+    shown = local_time(parse_timestamp(node["time"], "time"))
     known_by = "" if node["known_by"] == node["id"] else node["known_by"]
     return (node["id"], shown, node["source"], known_by, f"{node['ahead_ms'] / 1000:g} s")
-
-
-def _microseconds(text: str) -> int:
-    return int(datetime.fromisoformat(text).timestamp() * 1_000_000)

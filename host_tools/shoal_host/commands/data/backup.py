@@ -10,11 +10,10 @@ import click
 
 from shoal.errors import NoLeader, NoQuorum, NotFound, Timeout, Unreachable
 from shoal_host.admin.cluster_client import open_cluster
-from shoal_host.arguments.deprecated import former_option
-from shoal_host.arguments.options import Target, examples, target_options
+from shoal_host.arguments.options import Target, examples, former_option, target_options
 from shoal_host.terminal.atomic_file import new_file, unwritable
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
-from shoal_host.terminal.output import print_json
+from shoal_host.terminal.output import print_result
 from shoal_host.terminal.progress import LongWork
 from shoal_host.terminal.signals import run_until_signalled
 
@@ -44,10 +43,8 @@ def backup(file: Path, *, after: Path | None, local: bool, target: Target, as_js
         params["since"] = _since(after)
     with LongWork("backing up", in_bytes=True) as work, new_file(file) as content:
         digest = run_until_signalled(_download(target, params, file, content, work))
-    if as_json:
-        print_json({"file": str(file), "bytes": work.done, "sha256": digest})
-    else:
-        click.echo(one_line(f"{file}: {work.done:,} bytes, SHA-256 {digest}"))
+    document = {"file": str(file), "bytes": work.done, "sha256": digest}
+    print_result(document, f"{file}: {work.done:,} bytes, SHA-256 {digest}", as_json=as_json)
 
 
 def _since(path: Path) -> str:
@@ -72,9 +69,9 @@ async def _download(
             raise unwritable(path, error) from error
         digest.update(piece)
 
-    async with open_cluster(target) as boards:
+    async with open_cluster(target) as client:
         try:
-            async with boards.download("/v1/backup", params) as pieces:
+            async with client.download("/v1/backup", params) as pieces:
                 async for piece in pieces:
                     await asyncio.to_thread(take, piece)
                     work.advance(len(piece))

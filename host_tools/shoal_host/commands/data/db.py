@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from shoal.errors import DatabaseCorrupt, NotFound
-from shoal_host.arguments.deprecated import former_option
-from shoal_host.arguments.options import data_dir_option, examples, json_option
+from shoal_host.arguments.options import data_dir_option, examples, former_option, json_option
 from shoal_host.local.data_dir import database_file, in_use
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note, print_json, print_table

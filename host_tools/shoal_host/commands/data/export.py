@@ -14,7 +14,8 @@ import click
 from shoal.export_file import SUFFIXES, Beginning, Compression, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
-from shoal_host.arguments.options import NAME, Target, environment, examples, target_options
+from shoal_host.arguments.options import Target, environment, examples, target_options
+from shoal_host.arguments.selection import pattern_option, type_option
 from shoal_host.arguments.times import since_option, until_option
 from shoal_host.event_files.csv_export import EventTable
 from shoal_host.terminal.atomic_file import new_file
@@ -34,17 +35,8 @@ _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
     )
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
-@click.option(
-    "--pattern", type=NAME, metavar="PATTERN", help="Only streams that match; * is any text, ? one character."
-)
-@click.option(
-    "--type",
-    "types",
-    type=NAME,
-    multiple=True,
-    metavar="TYPE",
-    help="Only events of this type; repeat it to allow several.",
-)
+@pattern_option
+@type_option
 @since_option
 @until_option
 @click.option(

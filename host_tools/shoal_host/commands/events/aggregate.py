@@ -6,12 +6,11 @@ from typing import Literal
 
 import click
 
-from shoal.store.api import Store
 from shoal.types import MAX_VERSION, AggregateResult
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.times import When
-from shoal_host.terminal.exits import json_document, visible
-from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.terminal.exits import visible
+from shoal_host.terminal.output import note, print_json, print_table, value_text
 
 
 @click.command(
@@ -47,7 +46,7 @@ def aggregate(
     *,
     at: int | None,
     until: int | None,
-    fold: str,
+    fold: Literal["left", "right"],
     tagged: bool,
     as_json: bool,
 ) -> None:
@@ -59,14 +58,12 @@ def aggregate(
     """
     if at is not None and until is not None:
         raise click.UsageError("pass --at or --until, not both")
-
-    async def folded(store: Store) -> AggregateResult:
-        side: Literal["left", "right"] = "right" if fold == "right" else "left"
-        return await store.aggregate(
-            stream_id, finalize=not tagged, fold=side, at=at, until=until, exact=True
-        )
-
-    result = with_store(target, folded)
+    result: AggregateResult = with_store(
+        target,
+        lambda store: store.aggregate(
+            stream_id, finalize=not tagged, fold=fold, at=at, until=until, exact=True
+        ),
+    )
     if not result.state:
         note(
             f"the state is empty: no event of {visible(stream_id)} up to version {result.version} has data with fields"
@@ -74,10 +71,6 @@ def aggregate(
     if as_json:
         print_json(result)
         return
-    rows = [(key, _shown(value)) for key, value in sorted(result.state.items())]
+    rows = [(key, value_text(value)) for key, value in sorted(result.state.items())]
     print_table(("field", "value"), rows)
     note(f"{visible(stream_id)} at version {result.version}")
-
-
-def _shown(value: object) -> str:
-    return value if isinstance(value, str) else json_document(value).decode()

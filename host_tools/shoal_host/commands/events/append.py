@@ -7,14 +7,15 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, BinaryIO, Final
+from typing import BinaryIO, Final
 
 import click
 import msgspec
 
-from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, NewEvent
+from shoal.types import Appended, NewEvent
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
+from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.arguments.times import When
 from shoal_host.commands.events.append_lines import Appender, LineAppends, batches
 from shoal_host.commands.events.table_options import table_options
@@ -24,10 +25,9 @@ from shoal_host.event_files.layout import TableForm
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record, Report
 from shoal_host.event_files.tables import read_table_events
-from shoal_host.terminal.exits import one_line, visible
-from shoal_host.terminal.output import appended_fields, note, print_json
+from shoal_host.terminal.exits import visible
+from shoal_host.terminal.output import note, print_json
 
-_WORDS: Final = {"any": ANY_VERSION, "none": NO_STREAM, "exists": STREAM_EXISTS}
 _TIMELESS: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
     "are only in their metadata. To use those times, import the file into another stream"
@@ -36,21 +36,6 @@ _MISREAD: Final = (
     "{} rows were imported by an earlier release, which misread their times. They keep those times and were not "
     "stored again. To get the correct times, import the file into another stream"
 )
-
-
-class ExpectedVersion(click.ParamType[int]):
-    """A Click type for an expected version: `any`, `none`, `exists` or a non-negative integer."""
-
-    name = "VERSION"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        if isinstance(value, int):
-            return value
-        if value in _WORDS:
-            return _WORDS[value]
-        if value.isascii() and value.isdigit() and int(value) <= MAX_VERSION:
-            return int(value)
-        return self.fail(f"{one_line(value)!r} is not any, none, exists or a version from 0", param, ctx)
 
 
 @click.command(
@@ -66,7 +51,8 @@ class ExpectedVersion(click.ParamType[int]):
 @click.argument("data", metavar="[DATA|-]", required=False)
 @click.option(
     "--expected-version",
-    type=ExpectedVersion(),
+    type=parse_expected_version,
+    metavar="VERSION",
     default="any",
     show_default=True,
     help="Version the stream must have: any, none (no stream), exists, or a number.",
@@ -282,7 +268,15 @@ def _metadata(text: str | None) -> msgspec.Raw | None:
 def _show(result: Appended | None, count: int, known: int, report: Report, *, as_json: bool) -> None:
     report.end()
     if as_json:
-        fields = {} if result is None else appended_fields(result) | {"duplicate": known == count}
+        fields: dict[str, object] = {}
+        if result is not None:
+            fields = {
+                "stream_id": result.stream_id,
+                "first_version": result.first_version,
+                "version": result.version,
+                "position": result.position,
+                "duplicate": known == count,
+            }
         remarks = {"no_reading": report.no_readings.total(), "warnings": report.warnings}
         print_json(
             {"events": count}

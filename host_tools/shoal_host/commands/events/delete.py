@@ -9,7 +9,7 @@ import click
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.store.api import Store
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.events.append import ExpectedVersion
+from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.terminal.exits import ERROR, visible
 from shoal_host.terminal.output import print_json
 
@@ -19,7 +19,8 @@ from shoal_host.terminal.output import print_json
 @click.option("--hard", is_flag=True, help="Also forbid the stream's id, so that it can never be used again.")
 @click.option(
     "--expected-version",
-    type=ExpectedVersion(),
+    type=parse_expected_version,
+    metavar="VERSION",
     default="any",
     show_default=True,
     help="Version the stream must have.",

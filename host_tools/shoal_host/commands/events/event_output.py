@@ -1,37 +1,43 @@
-"""The output that `shoal read` and `shoal query` share: how many events are shown, and in which format."""
+"""Prints events for the commands that read pages of them, and for those that follow new ones."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
-from typing import Any, Final, Self, TypeVar
+from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final, Self
 
 import click
 
+from shoal.errors import StreamNotFound
 from shoal.model.event_json import event_fields
-from shoal.types import Event
+from shoal.store.api import Store
+from shoal.types import CaughtUp, Event, EventFilter
+from shoal_host.arguments.options import Target, with_options, with_store
 from shoal_host.event_files.csv_export import EventTable
-from shoal_host.terminal.output import note, print_event, print_json, print_verbatim
-
-F = TypeVar("F", bound=Callable[..., Any])
+from shoal_host.terminal.output import note, note_connection, print_event, print_json, print_verbatim
 
 PAGE: Final = 1_000
 DEFAULT_COUNT: Final = 100
 
 
-def csv_options(command: F) -> F:
+def csv_options(command: Callable[..., Any]) -> Callable[..., Any]:
     """Add `--csv` and `--bom` to a command."""
-    command = click.option(
-        "--bom",
-        is_flag=True,
-        help="With --csv, begin with the byte-order mark that Excel needs to read the table as UTF-8.",
-    )(command)
-    return click.option(
-        "--csv",
-        "as_csv",
-        is_flag=True,
-        help="Print a table for spreadsheets, with a column for each field; all events unless --count is given.",
-    )(command)
+    return with_options(
+        command,
+        click.option(
+            "--csv",
+            "as_csv",
+            is_flag=True,
+            help="Print a table for spreadsheets, with a column for each field; all events unless --count is given.",
+        ),
+        click.option(
+            "--bom",
+            is_flag=True,
+            help="With --csv, begin with the byte-order mark that Excel needs to read the table as UTF-8.",
+        ),
+    )
 
 
 class EventOutput:
@@ -81,3 +87,35 @@ class EventOutput:
             note(more)
         if not self._found and not self._as_json:
             note("no event was found")
+
+
+def print_live(
+    target: Target, events: Callable[[Store], AsyncIterator[Event]], count: int | None, *, as_json: bool
+) -> None:
+    """Print events one per line as they arrive, until Ctrl-C or until `count` are printed."""
+
+    async def follow(store: Store) -> None:
+        printed = 0
+        async for event in events(store):
+            if as_json:
+                print_json(event_fields(event))
+            else:
+                print_event(event)
+            printed += 1
+            if printed == count:
+                return
+
+    with_store(target if as_json else replace(target, on_tail=note_connection), follow)
+
+
+async def live_events(
+    store: Store, selection: EventFilter, after: int | None, stream_id: str | None
+) -> AsyncIterator[Event]:
+    """Yield the events after a position, and new ones as they arrive."""
+    if stream_id is not None:
+        # Wait for a stream that does not exist yet, but fail for one that was deleted permanently.
+        with suppress(StreamNotFound):
+            await store.streams.read_page(stream_id, None, 1)
+    async for item in store.streams.tail(selection, after, stream_id):
+        if not isinstance(item, CaughtUp):
+            yield item

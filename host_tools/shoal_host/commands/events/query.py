@@ -8,9 +8,9 @@ import msgspec
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Direction, EventFilter, EventsPage
 from shoal_host.arguments.options import Target, examples, target_options, with_store
+from shoal_host.arguments.selection import selection_options
 from shoal_host.arguments.times import until_option
 from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
-from shoal_host.commands.events.selection import selection_options
 from shoal_host.terminal.progress import LongWork
 
 

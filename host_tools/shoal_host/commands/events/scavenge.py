@@ -15,9 +15,9 @@ from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams, timestamp
 from shoal_host.arguments.amounts import Age, MinutesNoticed
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
+from shoal_host.arguments.selection import pattern_option
 from shoal_host.arguments.times import When
 from shoal_host.commands.events.retention import archive_option
-from shoal_host.commands.events.selection import pattern_option
 from shoal_host.terminal.exits import ERROR, visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.reading_line import human_bytes

@@ -11,7 +11,7 @@ from shoal.types import MAX_VERSION, Snapshot
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import visible
-from shoal_host.terminal.output import brief_payload, local_time, print_json, print_table
+from shoal_host.terminal.output import brief_payload, local_time, print_json, print_result, print_table
 
 _VERSION = click.IntRange(0, MAX_VERSION)
 
@@ -80,10 +80,8 @@ def save(target: Target, stream_id: str, *, version: int | None, data: str | Non
         return folded.version
 
     saved = with_store(target, save_it)
-    if as_json:
-        print_json({"stream_id": stream_id, "version": saved})
-    else:
-        click.echo(f"saved the state of {visible(stream_id)} at version {saved}")
+    text = f"saved the state of {visible(stream_id)} at version {saved}"
+    print_result({"stream_id": stream_id, "version": saved}, text, as_json=as_json)
 
 
 @snapshot.command(epilog=examples("shoal snapshot delete account-7 41", "shoal snapshot delete account-7"))

@@ -7,7 +7,7 @@ import click
 from shoal.store.api import Store
 from shoal.types import StreamInfo, StreamsPage
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.events.selection import pattern_option
+from shoal_host.arguments.selection import pattern_option
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json, print_table
 

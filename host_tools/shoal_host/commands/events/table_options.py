@@ -10,39 +10,25 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import click
 
-from shoal_host.arguments.options import NAME
+from shoal_host.arguments.options import NAME, with_options
 from shoal_host.event_files.layout import TableForm
 from shoal_host.event_files.times import checked_format
 from shoal_host.terminal.exits import one_line
 
 
-class Zone(click.ParamType[tzinfo]):
-    """A Click type for a time zone, given by its name or by its offset from UTC."""
-
-    name = "ZONE"
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> tzinfo:
-        if isinstance(value, tzinfo):
-            return value
-        try:
-            if value[:1] in {"+", "-"}:
-                return datetime.strptime(value, "%z").tzinfo or self.fail(
-                    "the value has no offset from UTC", param, ctx
-                )
-            return ZoneInfo(value)
-        except (ValueError, OSError, ZoneInfoNotFoundError):
-            return self.fail(
-                f"{one_line(value)!r} is not a zone such as Europe/Berlin, UTC or +01:00", param, ctx
-            )
-
-
-def _time_format(_ctx: click.Context, _param: click.Parameter, form: str | None) -> str | None:
+def _parse_zone(text: str) -> tzinfo | None:
     try:
-        if form is not None:
-            checked_format(form)
+        return datetime.strptime(text, "%z").tzinfo if text.startswith(("+", "-")) else ZoneInfo(text)
+    except (ValueError, OSError, ZoneInfoNotFoundError):
+        raise ValueError(f"{one_line(text)!r} is not a zone such as Europe/Berlin, UTC or +01:00") from None
+
+
+def _check_time_format(text: str) -> str:
+    try:
+        checked_format(text)
     except ValueError as error:
-        raise click.BadParameter(one_line(f"{form!r} {error}")) from error
-    return form
+        raise ValueError(one_line(f"{text!r} {error}")) from error
+    return text
 
 
 _OPTIONS = (
@@ -61,13 +47,14 @@ _OPTIONS = (
     click.option(
         "--time-format",
         metavar="FORMAT",
-        callback=_time_format,
+        type=_check_time_format,
         help="How times are written if not as 2026-03-01T08:15:00Z, e.g. '%d.%m.%Y %H:%M' (see `man strftime`). "
         "For Unix times, their unit: seconds, milliseconds, microseconds or nanoseconds.",
     ),
     click.option(
         "--time-zone",
-        type=Zone(),
+        type=_parse_zone,
+        metavar="ZONE",
         help="Time zone for times that have no offset: Europe/Berlin, UTC, +01:00.",
     ),
     click.option(
@@ -115,7 +102,4 @@ def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
         )
         return command(table=table if type_column or time_columns or number_columns else None, **rest)
 
-    options: Callable[..., Any] = with_table
-    for option in reversed(_OPTIONS):
-        options = option(options)
-    return options
+    return with_options(with_table, *_OPTIONS)

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from dataclasses import replace
 
 import click
 
 from shoal.errors import StreamNotFound
-from shoal.model.event_json import event_fields
 from shoal.store.api import Store
-from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter
-from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.events.selection import selection_options
-from shoal_host.terminal.output import note_connection, print_event, print_json
+from shoal.types import MAX_VERSION, Event, EventFilter
+from shoal_host.arguments.options import NAME, Target, examples, target_options
+from shoal_host.arguments.selection import selection_options
+from shoal_host.commands.events.event_output import live_events, print_live
 
 
 @click.command(
@@ -61,16 +58,9 @@ def tail(
         tags_match=selection.tags_match, since=selection.since
     ):
         raise click.UsageError("pass either STREAM or options that filter all streams, not both")
-
-    async def follow(store: Store) -> None:
-        left = count
-        async for event in _events(store, selection, stream_id, after, last):
-            _show(event, as_json=as_json)
-            left = None if left is None else left - 1
-            if left == 0:
-                return
-
-    with_store(target if as_json else replace(target, on_tail=note_connection), follow)
+    print_live(
+        target, lambda store: _events(store, selection, stream_id, after, last), count, as_json=as_json
+    )
 
 
 async def _events(
@@ -81,13 +71,8 @@ async def _events(
         events, after = await _latest(store, selection, stream_id, last)
         for event in events:
             yield event
-    elif stream_id is not None:
-        # Wait for a stream that does not exist yet, but fail for one that was deleted permanently.
-        with suppress(StreamNotFound):
-            await store.streams.read_page(stream_id, None, 1)
-    async for item in store.streams.tail(selection, after, stream_id):
-        if not isinstance(item, CaughtUp):
-            yield item
+    async for event in live_events(store, selection, after, stream_id):
+        yield event
 
 
 async def _latest(
@@ -103,10 +88,3 @@ async def _latest(
         return [], page.head
     events = [event for event in latest.events[:last][::-1] if event.position <= page.head]
     return events, page.head
-
-
-def _show(event: Event, *, as_json: bool) -> None:
-    if as_json:
-        print_json(event_fields(event))
-    else:
-        print_event(event)

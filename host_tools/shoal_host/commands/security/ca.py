@@ -1,32 +1,56 @@
-"""`shoal ca`: manages a cluster's certificate authority and its nodes' certificates."""
+"""`shoal ca`: manages a cluster's certificate authority, its nodes' certificates and its join tokens."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, Final, get_args
+from typing import Any, BinaryIO, Final, get_args
 
 import click
 
 from shoal.base.address import join_address
-from shoal.enrolment.join_tokens import TEXT_CHARS_MAX
+from shoal.enrolment.join_tokens import (
+    LIFETIME_S,
+    LIFETIME_S_MAX,
+    TEXT_CHARS_MAX,
+    JoinToken,
+    JoinTokens,
+    TokenText,
+    write_token,
+)
 from shoal.errors import ConfigError, Unreachable
-from shoal.security.authority import Step
+from shoal.security.authority import (
+    Authorities,
+    Step,
+    copy_authority,
+    create_authority,
+    load_authority,
+)
+from shoal.security.authority import (
+    rotate as rotate_authority,
+)
+from shoal.security.certificates import (
+    CertificateError,
+    fingerprint,
+    make_key,
+    make_request,
+    roots,
+    subject_of,
+)
+from shoal.security.identity import CERTIFICATE_FILE, TlsIdentity, load_identity
+from shoal.security.identity import issue as issue_certificate
 from shoal.system.text_files import read_text
-from shoal_host.arguments.deprecated import former_command
-from shoal_host.arguments.options import examples, json_option
-from shoal_host.commands.security.ca_options import ca_dir_option, check_node_id, mistakes
-from shoal_host.commands.security.join_tokens import create, join_tokens, list_, revoke
+from shoal_host.arguments.options import ca_dir_option, examples, former_command, json_option
 from shoal_host.terminal.exits import UNAVAILABLE, Failure
-from shoal_host.terminal.output import note, print_json, print_table
-
-if TYPE_CHECKING:
-    from shoal.security.authority import Authorities
+from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
 
 _DIRECTORY: Final = click.Path(file_okay=False, path_type=Path)
 
-_WHAT_NOW: Final[dict[Step, str]] = {
+_NEXT_STEPS: Final[dict[Step, str]] = {
     "begin": "copy {ca_dir}/ca.pem to every node's directory; once all have it: shoal ca rotate switch",
     "switch": "give every node a new certificate: shoal ca issue NODE_ID --to DIR (with --enrols for a node that "
     "enrols others); once all have one: shoal ca rotate finish",
@@ -57,12 +81,6 @@ def ca() -> None:
     """
 
 
-ca.add_command(join_tokens)
-former_command(ca, "token", create)
-former_command(ca, "list", list_)
-former_command(ca, "revoke", revoke)
-
-
 @ca.command(epilog=examples("shoal ca init --cluster-id reef"))
 @click.option(
     "--cluster-id", required=True, metavar="ID", help="Name of the cluster. It cannot be changed later."
@@ -71,9 +89,7 @@ former_command(ca, "revoke", revoke)
 @json_option
 def init(*, cluster_id: str, ca_dir: Path, as_json: bool) -> None:
     """Make the authority of a new cluster."""
-    from shoal.security.authority import create_authority
-
-    with mistakes("--cluster-id"):
+    with _as_config_error("--cluster-id"):
         made = create_authority(ca_dir, cluster_id)
     if as_json:
         print_json(_authority_fields(ca_dir, made))
@@ -120,26 +136,22 @@ def issue(
     seconds. With --new-key the old key is refused as soon as the leader has seen the new key. --enrols takes
     effect after a restart.
     """
-    from shoal.security import identity
-    from shoal.security.authority import copy_authority, load_authority
-    from shoal.security.certificates import CertificateError, subject_of
-
     authorities = load_authority(ca_dir)
-    check_node_id(node_id)
-    with mistakes("--to"):
-        certificate = directory / identity.CERTIFICATE_FILE
+    _check_node_id(node_id)
+    with _as_config_error("--to"):
+        certificate = directory / CERTIFICATE_FILE
         if certificate.exists():
             there = subject_of(certificate.read_bytes())
             if (there.cluster_id, there.node_id) != (authorities.cluster_id, node_id):
                 raise CertificateError(
                     f"{directory} belongs to node {there.node_id!r} of {there.cluster_id!r}: pass another directory"
                 )
-        identity.issue(
+        issue_certificate(
             authorities.signing, node_id, directory, ca_pem=authorities.ca_pem, renew=new_key, hosts=hosts
         )
         if enrols:
             copy_authority(ca_dir, directory)
-        made = identity.load_identity(directory)
+        made = load_identity(directory)
     if as_json:
         print_json(_identity_fields(made, directory))
     else:
@@ -165,15 +177,13 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
     shoald first. The copy gets its own name, key and certificate, and keeps its access tokens. The copied events
     belong to the original board, so they are moved aside within the copy's data directory.
     """
-    from shoal.security import identity
-    from shoal.security.authority import load_authority
     from shoal_host.admin.copied_card import rename_card
 
     authorities = load_authority(ca_dir)
-    check_node_id(node_id)
-    with mistakes("--to"):
+    _check_node_id(node_id)
+    with _as_config_error("--to"):
         aside = rename_card(authorities, node_id, directory, data_dir)
-        made = identity.load_identity(directory)
+        made = load_identity(directory)
     if as_json:
         print_json(_identity_fields(made, directory) | {"data_moved_to": aside and str(aside)})
         return
@@ -188,8 +198,6 @@ def rename(node_id: str, *, directory: Path, data_dir: Path, ca_dir: Path, as_js
 @json_option
 def show(*, ca_dir: Path, as_json: bool) -> None:
     """Show the authorities and the state of a rotation."""
-    from shoal.security.authority import load_authority
-
     fields = _authority_fields(ca_dir, load_authority(ca_dir))
     if as_json:
         print_json(fields)
@@ -210,13 +218,11 @@ def rotate(step: Step, *, ca_dir: Path, as_json: bool) -> None:
     certificates. After `finish`, the old one is no longer trusted. Each step says what to copy to the nodes
     before the next.
     """
-    from shoal.security import authority
-
-    now = authority.rotate(ca_dir, step)
+    now = rotate_authority(ca_dir, step)
     if as_json:
         print_json(_authority_fields(ca_dir, now))
     else:
-        click.echo(f"the step {step} is done; {_WHAT_NOW[step].format(ca_dir=ca_dir)}")
+        click.echo(f"the step {step} is done; {_NEXT_STEPS[step].format(ca_dir=ca_dir)}")
 
 
 @ca.command(epilog=examples("shoal ca serve --listen 0.0.0.0:4591"))
@@ -288,12 +294,11 @@ def enrol(
 
     The key never leaves the node. shoald does the same at its first start with --join-token-file.
     """
-    from shoal.enrolment.applicant import enrol as ask
-    from shoal.security.identity import load_identity
+    from shoal.enrolment.applicant import enrol as request_certificate
 
-    with mistakes("NODE_ID"):
+    with _as_config_error("NODE_ID"):
         try:
-            asyncio.run(ask(addresses, _token(token_file), directory, node_id, renew=renew))
+            asyncio.run(request_certificate(addresses, _token(token_file), directory, node_id, renew=renew))
         except Unreachable as error:
             hint = "is `shoal ca serve`, or a shoald with ca-key.pem, running there?"
             raise _EnrolmentFailed(f"{error}; {hint}", UNAVAILABLE) from error
@@ -315,7 +320,6 @@ def _token(file: BinaryIO) -> str:
 
 
 def _authority_fields(ca_dir: Path, authorities: Authorities) -> dict[str, Any]:
-    from shoal.security.certificates import fingerprint, roots
 
     signs = fingerprint(authorities.signing.certificate)
     trusted = [fingerprint(root) for root in roots(authorities.ca_pem)]
@@ -327,10 +331,121 @@ def _authority_fields(ca_dir: Path, authorities: Authorities) -> dict[str, Any]:
     }
 
 
-def _identity_fields(identity: Any, directory: Path) -> dict[str, Any]:
+def _identity_fields(identity: TlsIdentity, directory: Path) -> dict[str, Any]:
     return {
         "cluster_id": identity.cluster_id,
         "node_id": identity.node_id,
         "key_hash": identity.key_hash.hex(),
         "directory": str(directory),
     }
+
+
+@ca.group("join-tokens")
+def join_tokens() -> None:
+    """Make, list and revoke tokens that let new nodes join.
+
+    A new node uses a join token once, to get its certificate. Clients need access tokens instead: see `shoal
+    tokens`.
+    """
+
+
+@join_tokens.command(
+    epilog=examples(
+        "shoal ca join-tokens create board-2",
+        "shoal ca join-tokens create --minutes 1440 --ca-dir /etc/shoal/tls",
+    )
+)
+@click.argument("node_id", metavar="[NODE_ID]", required=False, default="")
+@click.option(
+    "--minutes",
+    type=click.IntRange(5, LIFETIME_S_MAX // 60),
+    default=LIFETIME_S // 60,
+    show_default=True,
+    help="How long the token is valid. Time counts only while the enrolling server runs.",
+)
+@ca_dir_option
+@json_option
+def create(node_id: str, *, minutes: int, ca_dir: Path, as_json: bool) -> None:
+    """Create a join token for one node. It is shown only once.
+
+    The node presents it to `shoal ca serve` running on the same --ca-dir, or to the shoald whose --tls-dir is
+    that directory.
+    """
+    authorities = load_authority(ca_dir)
+    if node_id:
+        _check_node_id(node_id)
+    tokens = JoinTokens(ca_dir)
+    secret, kept = tokens.add(node_id, lifetime_s=minutes * 60, created_us=time.time_ns() // 1000)
+    text = write_token(TokenText(fingerprint(authorities.signing.certificate), secret))
+    if as_json:
+        print_json({"token": text} | _token_fields(kept))
+        return
+    click.echo(text)
+    note(f"join token {kept.id} is valid for {minutes} minutes; the text above is shown only this once")
+
+
+@join_tokens.command("list", epilog=examples("shoal ca join-tokens list"))
+@ca_dir_option
+@json_option
+def list_(*, ca_dir: Path, as_json: bool) -> None:
+    """List the valid join tokens, without their secrets."""
+    found = JoinTokens(ca_dir).tokens()
+    if as_json:
+        print_json({"tokens": [_token_fields(kept) for kept in found]})
+        return
+    print_table(
+        ("id", "for", "minutes left", "made", "used by"),
+        [
+            (
+                kept.id,
+                kept.node_id or "any",
+                kept.left_s // 60,
+                local_time(kept.created_us)[:19],
+                kept.used_node_id,
+            )
+            for kept in found
+        ],
+    )
+
+
+@join_tokens.command(epilog=examples("shoal ca join-tokens revoke 1f0c9a7be210"))
+@click.argument("token_id", metavar="ID")
+@ca_dir_option
+@json_option
+def revoke(token_id: str, *, ca_dir: Path, as_json: bool) -> None:
+    """Revoke the join token ID.
+
+    A node that has already used it keeps its certificate.
+    """
+    kept = JoinTokens(ca_dir).revoke(token_id)
+    print_result(_token_fields(kept), f"revoked {kept.id}", as_json=as_json)
+
+
+def _token_fields(kept: JoinToken) -> dict[str, Any]:
+    return {
+        "id": kept.id,
+        "node_id": kept.node_id or None,
+        "left_s": kept.left_s,
+        "created_us": kept.created_us,
+        "used_node_id": kept.used_node_id or None,
+    }
+
+
+former_command(ca, "token", create)
+former_command(ca, "list", list_)
+former_command(ca, "revoke", revoke)
+
+
+@contextmanager
+def _as_config_error(key: str) -> Iterator[None]:
+    """Convert a CertificateError into a ConfigError for the option or argument named `key`."""
+    try:
+        yield
+    except CertificateError as error:
+        raise ConfigError(key, str(error)) from error
+
+
+def _check_node_id(node_id: str) -> None:
+    """Raise ConfigError if `node_id` is not valid in a certificate. Call this before writing any file."""
+    with _as_config_error("NODE_ID"):
+        make_request(node_id, make_key())

@@ -16,11 +16,10 @@ from shoal.errors import LeaseExpired, NotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Consumer, Store
 from shoal.types import Delivered, SubscriptionType
-from shoal_host.arguments.deprecated import former_option
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.events.selection import any_tag_option, pattern_option, tag_option, type_option
-from shoal_host.commands.subscriptions.start_options import after_option, from_option, start
+from shoal_host.arguments.options import NAME, Target, examples, former_option, target_options, with_store
+from shoal_host.arguments.positions import after_option, chosen_start, from_option
+from shoal_host.arguments.selection import any_tag_option, pattern_option, tag_option, type_option
 from shoal_host.terminal.exits import one_line, visible
 from shoal_host.terminal.output import note, note_connection, print_event, print_json
 
@@ -113,7 +112,7 @@ def subscribe(
     if any_tag and all_tags:
         raise click.UsageError("give --any-tag, or leave it out for events with all of the tags")
     wanted = _selection(stream_id, everything, types, pattern, payload, tags, any_tag)
-    options["start_from"] = start(start_from, after)
+    options["start_from"] = chosen_start(start_from, after)
     given = {key: value for key, value in options.items() if value is not None}
 
     async def follow(store: Store) -> None:

@@ -18,13 +18,20 @@ from shoal.types import (
     SubscriptionStats,
     timestamp,
 )
-from shoal_host.arguments.deprecated import former_option
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.subscriptions.start_options import START
+from shoal_host.arguments.options import NAME, Target, examples, former_option, target_options, with_store
+from shoal_host.arguments.positions import parse_start
 from shoal_host.commands.subscriptions.watch import watch
-from shoal_host.terminal.exits import json_document, visible
-from shoal_host.terminal.output import brief_payload, local_time, note, print_json, print_result, print_table
+from shoal_host.terminal.exits import visible
+from shoal_host.terminal.output import (
+    brief_payload,
+    local_time,
+    note,
+    print_json,
+    print_result,
+    print_table,
+    value_text,
+)
 
 _OPTIONS: Final = SubscriptionOptions.__struct_fields__
 
@@ -76,7 +83,7 @@ def list_(target: Target, *, as_json: bool) -> None:
 def show(target: Target, name: str, *, as_json: bool) -> None:
     """Show the selector, options and progress of NAME."""
 
-    async def fetch(store: Any) -> tuple[Subscription, Any]:
+    async def fetch(store: Store) -> tuple[Subscription, SubscriptionStats]:
         return await store.subscriptions.get(name), await store.subscriptions.stats(name)
 
     found, stats = with_store(target, fetch)
@@ -84,7 +91,7 @@ def show(target: Target, name: str, *, as_json: bool) -> None:
     if as_json:
         print_json(_fields(found) | {"stats": numbers})
         return
-    rows = [(key, _shown(value)) for key, value in (_fields(found) | numbers).items()]
+    rows = [(key, value_text(value)) for key, value in (_fields(found) | numbers).items()]
     print_table(("what", "value"), rows)
 
 
@@ -104,10 +111,8 @@ def set_(target: Target, name: str, settings: tuple[str, ...], *, as_json: bool)
     if len(options) < len(settings):
         raise click.UsageError("an option is given twice")
     changed = with_store(target, lambda store: store.subscriptions.update(name, **options))
-    if as_json:
-        print_json(_fields(changed))
-    else:
-        click.echo(f"{visible(name)}: {', '.join(f'{key} is {_shown(options[key])}' for key in options)}")
+    described = ", ".join(f"{key} is {value_text(value)}" for key, value in options.items())
+    print_result(_fields(changed), f"{visible(name)}: {described}", as_json=as_json)
 
 
 @subscription.command(epilog=examples("shoal subscription delete alarms"))
@@ -179,13 +184,9 @@ def replay(target: Target, name: str, *, count: int | None, position: int | None
     replayed = with_store(
         target, lambda store: store.subscriptions.replay_parked(name, count, position=position)
     )
-    if as_json:
-        print_json({"replayed": replayed})
-    else:
-        events, are = ("event", "is") if replayed == 1 else ("events", "are")
-        click.echo(
-            f"{replayed} parked {events} of {visible(name.removeprefix(OUTPUT_PREFIX))} {are} delivered again"
-        )
+    events, are = ("event", "is") if replayed == 1 else ("events", "are")
+    text = f"{replayed} parked {events} of {visible(name.removeprefix(OUTPUT_PREFIX))} {are} delivered again"
+    print_result({"replayed": replayed}, text, as_json=as_json)
 
 
 @subscription.command(
@@ -201,18 +202,16 @@ def skip(target: Target, name: str, *, position: int | None, as_json: bool) -> N
     consumers.
     """
     skipped = with_store(target, lambda store: store.subscriptions.skip_parked(name, position=position))
-    if as_json:
-        print_json({"skipped": skipped})
-    else:
-        events = "event" if skipped == 1 else "events"
-        click.echo(f"skipped {skipped} parked {events} of {visible(name.removeprefix(OUTPUT_PREFIX))}")
+    events = "event" if skipped == 1 else "events"
+    text = f"skipped {skipped} parked {events} of {visible(name.removeprefix(OUTPUT_PREFIX))}"
+    print_result({"skipped": skipped}, text, as_json=as_json)
 
 
 @subscription.command(
     epilog=examples("shoal subscription reset alarms beginning", "shoal subscription reset alarms 1200")
 )
 @click.argument("name", metavar="NAME", type=NAME)
-@click.argument("to", metavar="TO", type=START)
+@click.argument("to", metavar="TO", type=parse_start)
 @target_options
 def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
     """Move the checkpoint of the subscription NAME.
@@ -266,8 +265,4 @@ def _setting(text: str) -> tuple[str, Any]:
 
 
 def _selector(one: Subscription) -> str:
-    return "" if one.selector is None else visible(_shown(one.selector))
-
-
-def _shown(value: Any) -> str:
-    return value if isinstance(value, str) else json_document(value).decode()
+    return "" if one.selector is None else visible(value_text(one.selector))

@@ -3,22 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from dataclasses import replace
 
 import click
 import msgspec
 
-from shoal.errors import StreamNotFound
 from shoal.model.delivery.selectors import compile_selector
-from shoal.model.event_json import event_fields
 from shoal.model.machine.commands import Definition
 from shoal.model.rows import Row
 from shoal.store.api import Store
-from shoal.types import CaughtUp, Event, Subscription
-from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.subscriptions.start_options import after_option, from_option, start
-from shoal_host.terminal.output import note_connection, print_event, print_json
+from shoal.types import Event
+from shoal_host.arguments.options import NAME, Target, examples, target_options
+from shoal_host.arguments.positions import after_option, chosen_start, from_option
+from shoal_host.commands.events.event_output import live_events, print_live
 
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
@@ -49,35 +45,21 @@ def watch(
     It runs until Ctrl-C, and the consumers of NAME still get every event. Without --from or --after it begins
     at the subscription's checkpoint. With --json, each event is printed on one line (NDJSON).
     """
-    begin = start(start_from, after)
-
-    async def follow(store: Store) -> None:
-        left = count
-        async for event in _selected(store, await store.subscriptions.get(name), begin):
-            print_json(event_fields(event)) if as_json else print_event(event)
-            left = None if left is None else left - 1
-            if left == 0:
-                return
-
-    with_store(target if as_json else replace(target, on_tail=note_connection), follow)
+    begin = chosen_start(start_from, after)
+    print_live(target, lambda store: _selected(store, name, begin), count, as_json=as_json)
 
 
-async def _selected(
-    store: Store, subscription: Subscription, begin: str | int | None
-) -> AsyncIterator[Event]:
+async def _selected(store: Store, name: str, begin: str | int | None) -> AsyncIterator[Event]:
     """Yield the subscription's events, starting after `begin`, or after the checkpoint if `begin` is None."""
+    subscription = await store.subscriptions.get(name)
     definition = Definition(subscription.type, _encode(subscription.selector), subscription.start_from)
     selector = compile_selector(definition)
     after: int | None = subscription.checkpoint
     if begin is not None:
         after = begin if isinstance(begin, int) else {"beginning": 0}.get(begin)
-    if selector.stream_id is not None:
-        # Fail now if the stream was deleted permanently. A stream that does not exist yet is waited for.
-        with suppress(StreamNotFound):
-            await store.streams.read_page(selector.stream_id, None, 1)
-    async for item in store.streams.tail(selector.selection, after, selector.stream_id):
-        if not isinstance(item, CaughtUp) and (selector.residual is None or selector.residual(_row(item))):
-            yield item
+    async for event in live_events(store, selector.selection, after, selector.stream_id):
+        if selector.residual is None or selector.residual(_row(event)):
+            yield event
 
 
 def _row(event: Event) -> Row:

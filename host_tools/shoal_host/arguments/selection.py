@@ -1,4 +1,4 @@
-"""The options with which `query`, `tail` and `subscribe` select events from all streams."""
+"""The options with which commands select events by type, tag, stream or query."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 
 from shoal.types import EventFilter, Query, QueryItem
 from shoal_host.arguments.json_text import read_json
-from shoal_host.arguments.options import NAME
+from shoal_host.arguments.options import NAME, with_options
 from shoal_host.arguments.times import since_option
 from shoal_host.terminal.exits import one_line
 
@@ -70,25 +70,20 @@ def selection_options(command: Callable[..., Any]) -> Callable[..., Any]:
             tags=tags,
             tags_match="any" if any_tag else "all",
             stream_pattern=pattern,
-            query=None if query_text is None else _parsed(query_text),
+            query=None if query_text is None else _parse_query(query_text),
             since=since,
         )
         return command(selection=selection, **rest)
 
-    options: Callable[..., Any] = with_selection
-    for option in (
-        since_option,
-        click.option("--query", "query_text", metavar="JSON", help='{"items": [{"types", "tags"}, ...]}.'),
-        pattern_option,
-        any_tag_option,
-        tag_option,
-        type_option,
-    ):
-        options = option(options)
-    return options
+    query_option = click.option(
+        "--query", "query_text", metavar="JSON", help='{"items": [{"types", "tags"}, ...]}.'
+    )
+    return with_options(
+        with_selection, type_option, tag_option, any_tag_option, pattern_option, query_option, since_option
+    )
 
 
-def _parsed(text: str) -> Query:
+def _parse_query(text: str) -> Query:
     try:
         query = msgspec.convert(read_json(text, "--query"), _Query)
     except msgspec.ValidationError as error:
