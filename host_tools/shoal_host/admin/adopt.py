@@ -16,10 +16,10 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.decimals import exact_value
 from shoal.client.http_request import Outgoing
 from shoal.config import Config, StoreConfig
 from shoal.errors import AlreadyExists, InvalidRequest, StreamNotFound, StreamTombstoned
-from shoal.model.machine.payload import exact_value
 from shoal.node.node import Node
 from shoal.store.api import Store
 from shoal.types import Consistency, Event, NewEvent, Snapshot

@@ -6,9 +6,10 @@ import os
 import re
 from typing import Any, Final
 
+from shoal.base.decimals import exact_value
 from shoal.client.selections import BOUNDLESS
 from shoal.errors import InvalidRequest
-from shoal.model.machine.payload import check_json, exact_value
+from shoal.model.encoding.strict_json import check_json
 from shoal.system.text_files import foreign_character, not_utf8
 
 _TEXT: Final = re.compile(r'"(?:[^"\\]|\\.)*"')

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.decimals import exact_value
 from shoal.base.tagged import Overwrite, Sum, read_tag
 from shoal.base.text import escape_formulas
 from shoal.errors import InvalidRequest
 from shoal.model.event_json import event_fields
-from shoal.model.machine.payload import exact_value
 from shoal.types import Event
 
 OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")

@@ -12,7 +12,7 @@ from uuid import UUID, uuid5
 import msgspec
 
 from shoal.errors import StreamNotFound
-from shoal.model.machine.payload import content_digest
+from shoal.model.encoding.content_digest import content_digest
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.api import Streams
 from shoal.types import JSON, Event, NewEvent, timestamp
