@@ -56,6 +56,26 @@ async def test_each_append_has_the_outcome_that_it_would_have_alone(server: Http
     assert [event["position"] for event in stored] == [outcomes[-1]["appended"]["position"]]
 
 
+async def test_each_append_has_the_limits_that_it_would_have_alone(tmp_path: Path) -> None:
+    appends = [
+        to("a", events=[EVENT | {"data": "x" * 100}]),
+        to("a", events=[EVENT] * 3),
+        to("a", events=[EVENT | {"event_type": "t" * 9}]),
+        to("a", events=[EVENT | {"tags": ["x", "y"]}]),
+        to("a", events=[EVENT | {"event_id": "same"}] * 2),
+        to("a" * 9),
+    ]
+    limits = {"event_bytes": 100, "events_per_append": 2, "event_type_bytes": 8, "stream_id_bytes": 8}
+    async with running_node(tmp_path, {"limits": limits | {"tags_per_event": 1}}) as node:
+        outcomes = (await node.call("POST", "/v1/appends", {"appends": appends})).json["outcomes"]
+        for sent, outcome in zip(appends, outcomes, strict=True):
+            alone = await node.call("POST", f"/v1/streams/{sent['stream_id']}", {"events": sent["events"]})
+            assert (outcome["problem"]["code"], outcome["problem"]["pointer"]) == (
+                alone.code,
+                alone.json["pointer"],
+            )
+
+
 def without_positions(outcomes: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Appends to different streams may be stored in any order."""
     return [(each.get("appended") or each["problem"]) | {"position": None} for each in outcomes]

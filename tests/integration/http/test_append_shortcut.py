@@ -12,13 +12,14 @@ from typing import Any
 
 import aiohttp
 import pytest
-from aiohttp import web
+from aiohttp import http_parser, web, web_protocol
 
 from shoal.http import service
 from shoal.http.protocol import connections
 from shoal.http.protocol.connections import Connections, Shortcut
 from shoal.http.routes.store import append
 from shoal.server.shoald import Shoald
+from tests.support.fixtures import tokens
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -42,6 +43,10 @@ CASES = [
     ("$system", JSON, EVENT, 400, True),
     ("s", JSON, b'[{"event_type":"t","data":{"a":1,"a":2}}]', 400, True),
     ("s", JSON, b"", 400, True),
+    ("s", JSON, b'[{"event_type":"t","data":"%b"}]' % (b"x" * 4_096), 413, True),
+    ("s", JSON, b"[%b]" % b",".join([EVENT[1:-1]] * 4), 413, True),
+    ("s", JSON, b'[{"event_type":"t","data":%b}]' % (b"[" * 65 + b"]" * 65), 400, True),
+    ("s" * 2_000, JSON, EVENT, 400, False),
     ("s?expected_version=x", JSON, EVENT, 400, False),
     ("%zz", JSON, EVENT, 400, False),
     ("s", JSON + 'If-Match: "0"\r\n', EVENT, 412, False),
@@ -127,11 +132,41 @@ async def transcript(node: HttpNode, direct: list[bytes], *, unusual: bool) -> l
 
 
 async def test_both_paths_give_the_same_responses_and_counters(tmp_path: Path, direct: list[bytes]) -> None:
-    limits = {"limits.body_bytes": 16_384, "limits.event_bytes": 4_096}
+    limits = {"limits.body_bytes": 16_384, "limits.event_bytes": 4_096, "limits.events_per_append": 3}
     async with running_node(tmp_path / "short", limits) as node:
         short = await transcript(node, direct, unusual=False)
     async with running_node(tmp_path / "ordinary", limits) as node:
         assert await transcript(node, direct, unusual=True) == short
+
+
+@pytest.mark.parametrize("extra_header", ["", "X-Unusual: 1\r\n"], ids=["shortcut", "ordinary"])
+async def test_the_token_is_checked_for_each_append_of_a_connection(
+    tmp_path: Path, extra_header: str
+) -> None:
+    """The first append also puts the path into the cache of routes."""
+    cases = [
+        (await tokens.add(tmp_path, "append", streams=["s"]), 201),
+        (await tokens.add(tmp_path, "append", streams=["other"]), 403),
+        (await tokens.add(tmp_path, "read"), 403),
+        ("shoal_unknown", 401),
+        (None, 401),
+    ]
+    async with running_node(tmp_path) as node, connected(node.address) as client:
+        for token, status in cases:
+            authorization = "" if token is None else f"Authorization: Bearer {token}\r\n"
+            lines, _ = await client.ask(post("s", JSON + authorization + extra_header))
+            assert int(lines[0].split()[1]) == status
+
+
+@pytest.mark.parametrize("extra_header", ["", "X-Unusual: 1\r\n"], ids=["shortcut", "ordinary"])
+async def test_an_append_to_an_unescaped_stream_id_is_acknowledged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, extra_header: str
+) -> None:
+    """Without its C extension, aiohttp accepts UTF-8 in a path. The header `Location` repeats that path."""
+    monkeypatch.setattr(web_protocol, "HttpRequestParser", http_parser.HttpRequestParserPy)
+    async with running_node(tmp_path) as node, connected(node.address) as client:
+        lines, body = await client.ask(post("küche", JSON + extra_header))
+    assert (lines[0], json.loads(body)["stream_id"]) == (b"HTTP/1.1 201 Created", "küche")
 
 
 async def test_responses_keep_their_order_however_the_requests_arrive(tmp_path: Path) -> None:

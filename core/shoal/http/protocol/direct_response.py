@@ -45,7 +45,7 @@ def encode(status: int, headers: Mapping[str, str], body: bytes) -> bytes:
     """Encode a response. The rules of `Reply` apply to `headers`."""
     lines = "\r\n".join(map(": ".join, headers.items()))
     head = f"{_STATUS_LINES[status]}{lines}\r\nContent-Length: {len(body)}\r\nDate: {_date.now()}\r\n\r\n"
-    return head.encode("ascii") + body
+    return head.encode("utf-8", "surrogateescape") + body
 
 
 class _Date:
