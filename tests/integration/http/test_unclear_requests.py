@@ -75,3 +75,18 @@ async def test_a_slash_in_an_id_is_explained(server: HttpNode, method: str, path
     assert refused.status in {400, 404, 405}
     assert "%2F" in refused.json["detail"]
     assert "%2F" not in (await server.call("PUT", "/v1/streams/a")).json["detail"]
+
+
+@pytest.mark.parametrize(
+    ("path", "header", "status"),
+    [
+        (b"/v1/streams/s", b"Origin", 403),
+        (b"/write", b"Origin", 403),
+        (b"/v1/streams/s", b"Shoal-History", 409),
+    ],
+)
+async def test_an_error_can_quote_a_header_that_is_not_utf_8(
+    shared_node: HttpNode, path: bytes, header: bytes, status: int
+) -> None:
+    request = b"POST %b HTTP/1.1\r\nHost: localhost\r\n%b: \xff\r\nConnection: close\r\n\r\n" % (path, header)
+    assert (await shared_node.raw(request)).startswith(b"HTTP/1.1 %d " % status)

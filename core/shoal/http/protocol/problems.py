@@ -97,7 +97,7 @@ def status_of(error: ShoalError) -> int:
 def document(error: ShoalError, status: int | None = None) -> dict[str, Any]:
     """Return the problem document for an error, including each non-empty entry of `error.facts`."""
     facts = {name: value for name, value in error.facts.items() if value not in (None, "")}
-    return facts | {
+    fields = facts | {
         "type": TYPE_PREFIX + error.code,
         "code": error.code,
         "title": error.title,
@@ -105,6 +105,11 @@ def document(error: ShoalError, status: int | None = None) -> dict[str, Any]:
         "detail": error.detail,
         "retryable": error.retryable,
         "outcome": error.outcome,
+    }
+    # An error may quote a header or a file name that is not UTF-8, which JSON cannot encode.
+    return {
+        name: value.encode("utf-8", "backslashreplace").decode() if isinstance(value, str) else value
+        for name, value in fields.items()
     }
 
 

@@ -179,8 +179,8 @@ def error_response(path: str, error: ShoalError) -> web.Response:
     """Return the response to a request that failed, in the format of the InfluxDB version that has this path."""
     status = problems.status_of(error)
     response = problems.respond(error, status if status in _CODES else 503)
-    code = _CODES.get(status, "unavailable")
-    body = {"code": code, "message": error.detail} if path.startswith("/api/") else {"error": error.detail}
+    code, detail = _CODES.get(status, "unavailable"), problems.document(error)["detail"]
+    body = {"code": code, "message": detail} if path.startswith("/api/") else {"error": detail}
     response.body, response.content_type = msgspec.json.encode(body), JSON
     response.headers.update(_HEADERS)
     return response
