@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
 import queue
@@ -65,7 +66,10 @@ class JsonFormatter(logging.Formatter):
         line |= {"telemetry": values} if (values := getattr(record, "telemetry", None)) else {}
         if record.exc_info:
             line["traceback"] = self.formatException(record.exc_info)
-        return escape_json_controls(msgspec.json.encode(line, enc_hook=repr)).decode()
+        try:
+            return escape_json_controls(msgspec.json.encode(line, enc_hook=repr)).decode()
+        except UnicodeEncodeError:  # The line quotes a file name or a header that is not UTF-8.
+            return json.dumps(line, default=repr, separators=(",", ":"))
 
 
 class PrintingHandler(logging.Handler):

@@ -68,3 +68,14 @@ def test_a_json_record_keeps_every_character_and_escapes_control_characters() ->
     line = JsonFormatter().format(forged_record())
     assert line.isprintable()
     assert json.loads(line)["message"] == f"at {FORGED}"
+
+
+def test_a_json_line_can_name_a_file_that_is_not_utf_8() -> None:
+    name = os.fsdecode(b"/mnt/\xff")
+    record = logging.LogRecord(
+        "n", logging.ERROR, "f", 1, "%s is full", (name,), (OSError, OSError(name), None)
+    )
+    record.telemetry = {"path": name}
+    line = json.loads(JsonFormatter().format(record))
+    assert (line["message"], line["telemetry"]) == (f"{name} is full", {"path": name})
+    assert name in line["traceback"]
