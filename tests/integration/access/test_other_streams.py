@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from itertools import product
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ import pytest
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.http.protocol.routing import Route
+from shoal.http.routes.store import influxdb
 from shoal.http.routes.store.scavenging import HIDDEN
 from shoal.http.service import ROUTES
 from shoal.security.tokens import TokenFile
@@ -154,7 +156,23 @@ REQUESTS: dict[str, list[Request]] = {
     "POST /subscriptions/{name}/leave": bodies({"consumer": "default"}),
     "POST /subscriptions/{name}/reset": bodies({"to": "beginning"}),
 }
-"""A route that is not listed gets one request without parameters. Some request to each route must succeed."""
+"""A route that is not listed gets one request without parameters.
+
+A route that needs a token for all streams must refuse every request. On any other route, some request must succeed.
+"""
+WITHOUT_TOKEN = {
+    *("GET /livez", "GET /readyz", "GET /openapi.json", "GET /mip/package.json", "GET /mip/{file}"),
+    *(f"POST /d/v1/{{device}}/{{log}}/{action}" for action in ("hello", "events", "file")),
+}
+"""The routes that anybody may call. Microcontrollers sign their requests instead, so those are refused here."""
+INFLUXDB_REQUESTS = {
+    "/write": bodies(b"kitchen-5 n=1 1\nsecret n=1 1", b"secret n=1 1"),
+    "/api/v2/write": bodies(b"kitchen-6 n=1 1\nzoo n=1 1", b"zoo n=1 1"),
+    "/query": each("q=SHOW+MEASUREMENTS", "q=CREATE+DATABASE+secret"),
+    "/ping": each("verbose=true"),
+    "/health": [Request()],
+}
+"""The requests for InfluxDB's paths, which are not in `ROUTES`."""
 IDS = {
     "stream_id": ("kitchen-1", "kitchen-404", "secret"),
     "event_id": ("crowded", "twice", "other", "secret", "own-88", "c"),
@@ -281,26 +299,34 @@ def route_order(route: Route[Any]) -> int:
 
 
 async def responses(client: Client, below_store: bool) -> list[tuple[str, Any]]:
-    """Everything that the token is shown on all routes that take tokens."""
+    """Everything that the token is shown on all routes."""
     seen: list[tuple[str, Any]] = []
-    for route in sorted((route for route in ROUTES if route.role is not None), key=route_order):
+    for route in sorted(ROUTES, key=route_order):
         name, statuses = f"{route.method} {route.path}", set()
         for path in paths(route.paths()[-1 if below_store else 0]):
             for request in REQUESTS.get(name, [Request(accept="*/*")]):
                 reply = await client.send(route.method, path, request)
                 statuses.add(reply.status)
-                headers = {k: v for k, v in reply.headers.items() if k not in ("Date", "Content-Length")}
-                body = VOLATILE.sub("", reply.body.decode())
-                if route.path == "/v1/health":  # the memory, disk and load of the machine
-                    body = re.sub(r"[-\d.]+|ok|warning|critical", "", body)
-                seen.append(
-                    (f"{route.method} {path} {request}", (reply.status, headers, *re.split("[,\n]", body)))
-                )
+                seen.append((f"{route.method} {path} {request}", comparable(path, reply)))
         if route.all_streams:
             assert statuses == {403}, name
-        else:
+        elif route.role is not None:
             assert min(statuses) < 300, f"add a request that succeeds to REQUESTS[{name!r}]: {seen[-1]}"
+    for path, methods in influxdb.METHODS.items():
+        for method, request in product(methods, INFLUXDB_REQUESTS[path]):
+            seen.append(
+                (f"{method} {path} {request}", comparable(path, await client.send(method, path, request)))
+            )
     return seen
+
+
+def comparable(path: str, reply: Reply) -> tuple[Any, ...]:
+    """Return the parts of a response, without the values that differ between any two runs."""
+    headers = {k: v for k, v in reply.headers.items() if k not in ("Date", "Content-Length")}
+    body = VOLATILE.sub("", reply.body.decode())
+    if path == "/v1/health":  # the memory, disk and load of the machine
+        body = re.sub(r"[-\d.]+|ok|elevated|critical", "", body)
+    return reply.status, headers, *re.split("[,\n]", body)
 
 
 @pytest.fixture
@@ -327,6 +353,10 @@ async def test_other_streams_change_no_response(tmp_path: Path, patterns: tuple[
 
 async def test_every_listed_request_is_for_a_route() -> None:
     assert REQUESTS.keys() <= {f"{route.method} {route.path}" for route in ROUTES}
+
+
+async def test_only_the_listed_routes_need_no_token() -> None:
+    assert {f"{route.method} {route.path}" for route in ROUTES if route.role is None} == WITHOUT_TOKEN
 
 
 @pytest.mark.usefixtures("small_limits")
