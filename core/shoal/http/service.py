@@ -47,8 +47,7 @@ from shoal.http.routes.store import (
     time_corrections,
 )
 from shoal.http.single_node import SingleNode
-from shoal.model.encoding.names import check_subscription_name
-from shoal.model.machine.payload import check_stream_id
+from shoal.model.encoding.names import check_stream_id, check_subscription_name
 from shoal.store.local import LocalStore
 from shoal.types import JSON, MAX_VERSION
 

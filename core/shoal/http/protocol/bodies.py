@@ -22,8 +22,9 @@ from shoal.errors import BodyTooLarge, InvalidRequest, TooBusy, UnsupportedMedia
 from shoal.http.protocol import params
 from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.problems import SlowBody
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.strict_json import check_json
 from shoal.model.encoding.values import read_number
-from shoal.model.machine.payload import check_json, decode_cbor
 from shoal.types import CBOR, Limits
 
 T = TypeVar("T")

@@ -34,16 +34,11 @@ from shoal.http.protocol.direct_response import Reply
 from shoal.http.protocol.params import ExpectedVersion, Position, ReuseIds, SkipKnown, Text
 from shoal.http.protocol.routing import Body, Response, Route
 from shoal.http.routes.store.events import QueryItems
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.names import check_writable_stream_id
+from shoal.model.encoding.strict_json import check_json
 from shoal.model.machine.commands import ProposedEvent, Write
-from shoal.model.machine.payload import (
-    check_json,
-    check_media_type,
-    check_writable_stream_id,
-    decode_cbor,
-    prepare,
-    propose,
-    refuse_repeated_ids,
-)
+from shoal.model.machine.payload import check_media_type, prepare, propose, refuse_repeated_ids
 from shoal.store.common.checks import check_event_count, check_writes
 from shoal.store.local import LocalStore
 from shoal.types import (

@@ -19,8 +19,9 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import ExpectedVersion, NoQuery, ReuseIds, SkipKnown, Text
 from shoal.http.protocol.routing import Body, Response, Route
 from shoal.http.routes.store.append import SentEvent, propose_all
+from shoal.model.encoding.names import check_writable_stream_id
+from shoal.model.encoding.strict_json import check_json
 from shoal.model.machine.commands import Write
-from shoal.model.machine.payload import check_json, check_writable_stream_id
 from shoal.store.local import LocalStore
 from shoal.types import ANY_VERSION, JSON, AppendedMany
 

@@ -16,7 +16,7 @@ from shoal.http.protocol.pacing import LARGE_BYTES, Paced
 from shoal.http.protocol.params import Position, ReadQuery, Text
 from shoal.http.protocol.routing import Response, Route
 from shoal.model import event_json
-from shoal.model.machine.payload import check_stream_id
+from shoal.model.encoding.names import check_stream_id
 from shoal.store.common.causation_diagrams import to_dot, to_mermaid
 from shoal.store.common.causation_walk import MAX_EVENTS, Edge, TracedEvent
 from shoal.types import MAX_VERSION

@@ -14,6 +14,8 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, Route
 from shoal.http.routes.store.append import from_base64
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.names import check_writable_stream_id
 from shoal.model.encoding.values import encode_metadata
 from shoal.model.event_copies import CopiedEvent, Copies, Received
 from shoal.model.machine import payload
@@ -52,7 +54,7 @@ def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], d
     for place, sent in enumerate(events):
         try:
             if sent.stream_id not in ids:
-                payload.check_writable_stream_id(sent.stream_id, limits)
+                check_writable_stream_id(sent.stream_id, limits)
                 access.check(sent.stream_id)
                 ids[sent.stream_id] = set()
             if sent.event_id in ids[sent.stream_id]:
@@ -78,7 +80,7 @@ def _propose(sent: CopiedEvent, limits: Limits) -> TimedEvent:
         data = bytes(sent.data)
     if sent.metadata_base64 is not None:
         metadata, metadata_type = encode_metadata(
-            payload.decode_cbor(from_base64(sent.metadata_base64), limits), limits
+            decode_cbor(from_base64(sent.metadata_base64), limits), limits
         )
     elif sent.metadata is not UNSET:
         metadata = bodies.sent_metadata(sent.metadata)

@@ -15,7 +15,7 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Texts, Until, with_plus
 from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model import event_json
-from shoal.model.machine.payload import check_event_id, check_stream_id
+from shoal.model.encoding.names import check_event_id, check_stream_id
 from shoal.model.reads.query import check_filter, check_query, scoped, without_board_readings
 from shoal.types import Direction, EventFilter, Limits, Query, QueryItem
 

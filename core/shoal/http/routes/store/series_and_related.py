@@ -30,8 +30,7 @@ from shoal.http.protocol.params import (
     with_plus,
 )
 from shoal.http.protocol.routing import Response, Route
-from shoal.model.encoding.names import check_text
-from shoal.model.machine.payload import check_event_type, check_stream_id
+from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
 from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
 from shoal.model.time.timestamps import Span, parse_timestamp

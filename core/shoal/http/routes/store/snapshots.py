@@ -17,8 +17,9 @@ from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, Route
 from shoal.model import event_json
+from shoal.model.encoding.names import check_writable_stream_id
+from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import SaveSnapshot
-from shoal.model.machine.payload import check_writable_stream_id, encode_metadata, encode_value
 from shoal.types import CBOR, Limits
 
 _MAX_VERSIONS = 1000
