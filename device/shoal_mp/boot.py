@@ -160,20 +160,30 @@ class Supervisor:
                 return sleep_s
 
     async def send(self) -> None:
-        """Send the logged events. Retries only while that fits into `send_within_s`, to spare the battery."""
+        """Send the logged events. To spare the battery, give up after `send_within_s` without progress."""
         device = self.device
-        deadline_ms = self.deadline("send_within_s", 15)
-        while True:
-            began_ms, failed = device.clock.now(), None
-            if device.lock.locked():  # the attempt that is in flight counts, so that no node is tried twice
-                await device.lock.acquire()
-                device.lock.release()
-                failed = device.error
-            if (not failed and await device.flush()) or device.retry_s:
-                return
-            # Expect another attempt to take as long as this one, after the pause.
-            if 2 * device.clock.now() - began_ms + 500 >= deadline_ms:
-                return
+        connection, log, began_ms = device.connection, device.log, device.clock.now()
+        within_ms = self.deadline("send_within_s", max(15, device.config.get("timeout_s", 0))) - began_ms
+        if within_ms < 100:  # a setting of 0 asks for one attempt, however long that takes
+            await device.flush()
+            return
+        task, connect_s, mark = asyncio.create_task(self._flush_repeatedly()), connection.connect_s, 0
+        while not task.done():
+            now = device.clock.now()
+            if 0 < mark < log.mark:  # a node is taking the backlog
+                began_ms = now
+            mark, left_ms = log.mark, began_ms + within_ms - now
+            if left_ms <= 0:
+                task.cancel()
+                device.error = device.error or "no response within send_within_s"
+                break
+            # A node that is switched off must leave time for the other nodes.
+            connection.connect_s = min(connect_s, max(1, left_ms / 3000))
+            await asyncio.sleep(0.05)
+        connection.connect_s = connect_s
+
+    async def _flush_repeatedly(self) -> None:
+        while not (await self.device.flush() or self.device.retry_s):  # noqa: ASYNC110 - a pause between retries
             await asyncio.sleep(0.5)
 
     async def update(self, *, alone: bool) -> bool:

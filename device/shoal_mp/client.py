@@ -35,6 +35,10 @@ class Client:
         self.connection = Connection(config.get("ca"), config.get("timeout_s", 15))
         self.connection.addresses.update(config.get("addresses", {}))
         self.lock = asyncio.Lock()
+        # If a deep sleep interrupts the first attempt of a start, the next start continues that attempt at this step.
+        # Otherwise a device that is awake only briefly might never reach the later steps.
+        self.first_step: int = config.get("first_step", 0)
+        self._attempts = 0
 
     async def attempt(self, work: "Callable[..., Awaitable[Any]]", *arguments: object) -> "Any":
         """Try `work` on each node, and return the first result. If all fail, set `self.error` and return None."""
@@ -56,8 +60,19 @@ class Client:
             self.retry_s = 0
             reason = "no node found"
             tried = [""]
+            self._attempts += 1
+            is_first = self._attempts == 1
+            skipped, has_all_time = self.first_step * is_first, True
             for index, place in enumerate(places):
                 url, connection.retry_s = place, 0
+                if index < skipped:  # this step failed before the deep sleep
+                    if "/" in url and url not in tried:
+                        tried.append(url)
+                        places.append(url)
+                    continue
+                if is_first and url:
+                    # The next start repeats an interrupted step, unless no other step has taken time from it.
+                    self.first_step, has_all_time = index + has_all_time, False
                 try:
                     if index < known:
                         new = url not in tried
@@ -84,12 +99,12 @@ class Client:
                         if index < searched and "/" in url:
                             places.append(url)
                 else:
-                    self.error = None
+                    self.error, self.first_step = None, 0
                     self.save("last_url", url)
                     if connection.addresses:
                         self.save("addresses", connection.addresses.copy())
                     return result
-            self.error = reason
+            self.error, self.first_step = reason, 0
             return None
         finally:
             self.lock.release()

@@ -125,6 +125,8 @@ class Device(Client):
         self.sync()
         if self.error:  # a later start tells the node
             self.save("last_error", self.error)
+        if self.first_step or "first_step" in self.config:
+            self.save("first_step", self.first_step)
         self._save_clock(int(sleep_s * 1000))
         self.connection.close()
 
