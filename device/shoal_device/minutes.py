@@ -107,7 +107,7 @@ def summarised(readings: Sequence[Reading]) -> dict[str, Any]:
                 f"{name}_max": max(values),
                 f"{name}_last": values[-1],
             }
-    sensors = [reading.get("temperatures_celsius") or {} for reading in readings]
+    sensors = [found for each in readings if isinstance(found := each.get("temperatures_celsius"), dict)]
     for chip in sorted({chip for sensor in sensors for chip in sensor}):
         gauge = _gauge(f"{chip}_celsius", values := [sensor.get(chip) for sensor in sensors])
         data |= gauge | {f"{chip}_celsius_count": {"$sum": sum(map(is_number, values))}}
