@@ -204,7 +204,7 @@ class _Rollout:
         if later is not None and not self.goal.ignore_app and _app_began_to_fail(confirmed, later):
             raise Failure(
                 f"the program on {name} failed while running version {version}: see `shoal app logs`, and then "
-                "roll back, or continue with `shoal ota resume`"
+                "roll back, or continue with `shoal ota rollout`"
             )
 
 
