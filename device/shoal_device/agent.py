@@ -14,7 +14,7 @@ import socket
 import sys
 from collections.abc import Coroutine, Sequence
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import shoal
 from shoal.base.clock import SystemClock
@@ -26,7 +26,11 @@ from shoal.system.safe_output import LogFiles, open_standard_files, print_line
 from shoal.system.utf8_mode import use_utf8
 from shoal_device.monitor import Dependencies, Monitor, Settings
 from shoal_device.readings import PsutilBoard
-from shoal_device.summaries import Summaries
+from shoal_device.retention import DefaultRetention
+from shoal_device.summaries import Summaries, minutes_stream
+
+if TYPE_CHECKING:
+    from shoal.client.remote import RemoteStore
 
 DEFAULT_URL = "http://127.0.0.1:4589"
 
@@ -51,6 +55,11 @@ def _parser() -> argparse.ArgumentParser:
     )
     parser.add_argument(
         "--interval", type=parse_interval, default=1.0, help="seconds between readings, 0.1 to 86400"
+    )
+    parser.add_argument(
+        "--retention-only",
+        action="store_true",
+        help="only set the default retention policy, for an agent whose own token lacks the role admin",
     )
     return parser
 
@@ -98,12 +107,21 @@ async def record(
         random=Random(),  # noqa: S311 - for jitter, not for secrets
         report=report,
     )
-    token = os.environ.get("SHOAL_TOKEN")
-    ca_file = os.environ.get("SHOAL_CA_FILE") or None
-    async with shoal.connect(*urls.split(), store=store_name, token=token, ca_file=ca_file) as store:
+    async with _connect(urls, store_name) as store:
         monitor = Monitor(store.streams, settings, dependencies)
         summaries = Summaries(store, settings.stream_id, sleep=asyncio.sleep, report=report)
         await run_with(run_with(monitor.run(), summaries.run()), _stop_when(stop, monitor))
+
+
+async def _set_retention(arguments: argparse.Namespace) -> bool:
+    readings = Settings(arguments.node).stream_id
+    async with _connect(arguments.url, arguments.store) as store:
+        return await DefaultRetention(store, (readings, minutes_stream(readings)), report).ensure()
+
+
+def _connect(urls: str, store_name: str) -> RemoteStore:
+    token, ca_file = os.environ.get("SHOAL_TOKEN"), os.environ.get("SHOAL_CA_FILE") or None
+    return shoal.connect(*urls.split(), store=store_name, token=token, ca_file=ca_file)
 
 
 async def _stop_when(stop: asyncio.Event, monitor: Monitor) -> None:
@@ -133,6 +151,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         use_utf8()
     arguments = _parser().parse_args(argv)
     try:
+        if arguments.retention_only:
+            return 0 if asyncio.run(_set_retention(arguments)) else 1
         asyncio.run(_run(arguments))
     except ShoalError as error:
         report(f"{error.code}: {error}")

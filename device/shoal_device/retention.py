@@ -45,17 +45,21 @@ class DefaultRetention:
         self._warned = self._done = False
         self._polls_to_wait = 0
 
-    async def ensure(self) -> None:
-        """Set the default policy if necessary. After a refusal, wait `POLLS_AFTER_REFUSAL` calls to try again."""
+    async def ensure(self) -> bool:
+        """Set the default policy if necessary, and return whether nothing is left to do.
+
+        After a refusal, wait `POLLS_AFTER_REFUSAL` calls to try again.
+        """
         self._polls_to_wait -= 1
         if self._done or self._polls_to_wait > 0:
-            return
+            return self._done
         self._polls_to_wait = POLLS_AFTER_REFUSAL
         try:
             self._done = await self._set()
         except (Forbidden, InvalidRequest, NotFound) as error:
             # The token lacks the permission, or the node's release or feature level is too old for retention.
             self._warn_once(str(error))
+        return self._done
 
     async def _set(self) -> bool:
         readings = self._stream_ids[0]
@@ -64,6 +68,8 @@ class DefaultRetention:
                 return True
         except BeginningRemoved:  # a user removed old readings, so leave retention to that user
             return True
+        except StreamNotFound:  # the agent has not run yet
+            pass
         patterns = [compile_wildcard(policy.pattern) for policy in await self._store.retention.list()]
         free = [each for each in self._stream_ids if not any(matches(each) for matches in patterns)]
         for stream_id in free:

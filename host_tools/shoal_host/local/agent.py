@@ -5,8 +5,10 @@ If the node starts to require tokens while it runs, a token is created. Both the
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from typing import Final
 
 from shoal.errors import ConfigError, ShoalError, Unauthorized
@@ -18,6 +20,7 @@ from shoal_host.terminal.output import note, print_status
 from shoal_host.terminal.reading_line import reading_line
 
 _MEASURED: Final = "board_measured"
+_RETENTION_S: Final = 30
 
 
 class LocalAgent:
@@ -33,13 +36,33 @@ class LocalAgent:
     async def start(self) -> None:
         """Start the agent process, and pass it the node's current access token."""
         self._used_token = self._node.token.text
+        if self._used_token is not None:
+            await self._set_retention()
+        self._child = await self._spawn(self._used_token, "--interval", f"{self._interval_s:g}")
+
+    async def _set_retention(self) -> None:
+        """Set the agent's default retention policy, which needs more rights than the agent's token has."""
+        admin, child = self._node.token.for_admin(), None
+        try:
+            await asyncio.to_thread(admin.renew)
+            async with asyncio.timeout(_RETENTION_S):
+                await until_admitted(replace(self._node, token=admin))
+                child = await self._spawn(admin.text, "--retention-only")
+                if await child.ended():
+                    note(f"shoal: {one_line(' '.join(child.last_lines))}")
+        except TimeoutError:
+            note("shoal: the agent's retention policy could not be set in time; the next start tries again")
+        finally:
+            await asyncio.to_thread(admin.revoke)
+            if child is not None:
+                await child.stop(STOP_S)
+
+    async def _spawn(self, token: str | None, *options: str) -> Child:
         urls = " ".join((self._node.url, *self._node.others))
-        arguments = ["-m", "shoal_device.agent", "--url", urls, "--node", self._node.node_id]
-        environ = dict(os.environ) | ({"SHOAL_TOKEN": self._used_token} if self._used_token else {})
-        self._child = await Child.start(
+        return await Child.start(
             "board agent",
-            [*arguments, "--interval", f"{self._interval_s:g}"],
-            environ=environ,
+            ["-m", "shoal_device.agent", "--url", urls, "--node", self._node.node_id, *options],
+            environ=dict(os.environ) | ({"SHOAL_TOKEN": token} if token else {}),
             on_output=self._on_output,
         )
 

@@ -6,10 +6,9 @@ import time
 from pathlib import Path
 from typing import Final
 
-from shoal.security.tokens import TokenFile, check_sendable, find, make_token
+from shoal.security.tokens import Role, TokenFile, check_sendable, find, make_token
 
 OWN_NAME: Final = "shoal up"
-_ROLE: Final = "append"
 _STREAMS: Final = ("board-*",)
 """The streams that the token may access. A pattern is needed, because the node's name is not yet known.
 
@@ -32,6 +31,9 @@ class OwnToken:
         self.text = given or None
         self._given = bool(given)
         self._name = name
+        self._data_dir = data_dir
+        self._role: Role = "append"
+        self._streams: tuple[str, ...] = _STREAMS
         self._file = TokenFile(data_dir)
         self._made: set[str] = set()
 
@@ -52,10 +54,16 @@ class OwnToken:
         if self.text is not None and find(self._file.tokens(), self.text) is not None:
             return
         self.text, made = make_token(
-            _ROLE, name=self._name, streams=_STREAMS, created_us=time.time_ns() // 1000
+            self._role, name=self._name, streams=self._streams, created_us=time.time_ns() // 1000
         )
         self._made.add(made.id)
         self._file.keep(made)
+
+    def for_admin(self) -> OwnToken:
+        """Return a counterpart whose temporary token has all rights. The user's own token is used as it is."""
+        admin = OwnToken(self._data_dir, self.text if self._given else None, self._name)
+        admin._role, admin._streams = "admin", ()
+        return admin
 
     def revoke(self) -> None:
         """Revoke the tokens that this run created."""

@@ -86,3 +86,9 @@ async def test_a_refusal_is_logged_once_and_retried_later(
     for _ in range(POLLS_AFTER_REFUSAL):
         await retention.ensure()
     assert await policies(store) == dict.fromkeys(STREAMS, KEPT_BYTES)
+
+
+async def test_the_default_can_be_set_before_the_first_reading(tmp_path: Path) -> None:
+    async with shoal.open(data_dir=tmp_path) as empty:
+        await start_agent(empty)
+        assert await policies(empty) == dict.fromkeys(STREAMS, KEPT_BYTES)

@@ -1,0 +1,48 @@
+"""The agent of `shoal up` gets its retention policy on a node with tokens, and keeps its narrow token."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import shoal
+from shoal.security.tokens import TokenFile
+from shoal_host.local.agent import LocalAgent
+from shoal_host.local.children import discard
+from shoal_host.local.node import LocalNode
+from shoal_host.local.own_token import OwnToken
+from tests.support.fixtures.http_node import running_node
+
+
+@pytest.fixture(autouse=True)
+def _no_store_from_outside(monkeypatch) -> None:
+    monkeypatch.delenv("SHOAL_STORE", raising=False)
+
+
+async def policies_after_a_start(data_dir: Path, given: str | None) -> list[str]:
+    admin = await asyncio.to_thread(TokenFile(data_dir).add, "admin", name="mine")
+    token = OwnToken(data_dir, given)
+    await asyncio.to_thread(token.begin)
+    async with running_node(data_dir) as node, shoal.connect(node.url, token=admin) as store:
+        agent = LocalAgent(LocalNode("n1", node.url, data_dir, None, token), 60, discard)
+        await agent.start()
+        agent.kill()
+        await agent.stop()
+        return [policy.pattern for policy in await store.retention.list()]
+
+
+async def test_the_policy_is_set_and_no_admin_token_remains(tmp_path: Path, capsys) -> None:
+    assert await policies_after_a_start(tmp_path, None) == ["board-n1", "board-n1-minutes"]
+    tokens = await asyncio.to_thread(TokenFile(tmp_path).tokens)
+    assert [(token.name, token.role) for token in tokens] == [("mine", "admin"), ("shoal up", "append")]
+    assert "retention" not in capsys.readouterr().err
+
+
+async def test_a_narrow_token_of_the_user_is_not_exceeded_and_leads_to_a_warning(
+    tmp_path: Path, capsys
+) -> None:
+    given = await asyncio.to_thread(TokenFile(tmp_path).add, "append", name="narrow")
+    assert await policies_after_a_start(tmp_path, given) == []
+    assert "shoal retention set 'board-n1*'" in capsys.readouterr().err
