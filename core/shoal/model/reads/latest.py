@@ -54,6 +54,7 @@ class LatestStream(msgspec.Struct, frozen=True):
     """A stream with its latest values.
 
     `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` when its first event did.
+    `sampled` means that the stream has too many late events to search them all, so it may have newer values.
     """
 
     stream_id: str
@@ -62,6 +63,7 @@ class LatestStream(msgspec.Struct, frozen=True):
     epoch_us: int
     first_epoch_us: int
     fields: list[LatestField]
+    sampled: bool = False
 
 
 def latest_fields(events: Iterable[tuple[int, str, Any]]) -> list[LatestField]:
