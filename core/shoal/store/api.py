@@ -598,6 +598,7 @@ class Subscriptions(Protocol):
 
         The ack is durable unless the subscription's `ack_durability` is `lazy`. Raises LeaseExpired and NotFound.
         """
+        return await self.ack_events(name, [(stream_id, event_number)])
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         """Acknowledge the events with these leases atomically, and return the checkpoint.
@@ -644,6 +645,12 @@ class Subscriptions(Protocol):
         self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
     ) -> builtins.list[ParkedEvent]:
         """Return the parked events after position `after`, ordered by position. `count` works as in `Streams.read`."""
+
+        async def read(at: int, left: int) -> tuple[builtins.list[ParkedEvent], int | None]:
+            page = await self.parked_page(name, at, left)
+            return page.events, page.next
+
+        return await follow(read, after, count)
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
         """Return one page of what `parked` returns, with the position to continue from."""

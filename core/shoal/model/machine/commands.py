@@ -241,7 +241,7 @@ class Settle(_Logged, frozen=True, tag=10):
     - `checkpoint` is the new checkpoint, and `settled` lists the finished positions beyond it.
     - `park` lists the events to park, and `unpark` the positions to remove from the parked events.
     - `attempts` lists (position, failure count) pairs.
-    - `life` changes at each reset of the subscription. A command with an outdated value is refused.
+    - `generation` changes at each reset of the subscription. A command with an outdated value is refused.
     """
 
     store: str

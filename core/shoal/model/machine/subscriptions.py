@@ -36,7 +36,7 @@ class SubscriptionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     - `checkpoint`: all matching events up to this position are *settled* (acknowledged, skipped or parked).
     - `settled` lists the settled positions beyond the checkpoint, in ascending order.
-    - `life` is a generation id. Each reset changes it, and so invalidates all leases.
+    - `generation` changes at each reset, which invalidates all leases.
     - `attempts` lists (position, failure count) pairs for unsettled events.
     - `advanced_us` is the time of the subscription's latest progress, on the clock that timestamps events.
     """

@@ -13,7 +13,7 @@ class ArchiveUnavailable(Unavailable):
 
 
 class Archived(NamedTuple):
-    """Consecutive events of one stream. `life_from` is the stream's first version after its latest delete, or 0."""
+    """Consecutive events of one stream. `life_from` is its first version after its latest delete, or 0."""
 
     store: str
     history: str
