@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import shutil
+
 import pytest
 
 import shoal
-from shoal.errors import DataDirLocked, ShuttingDown, StreamTombstoned, WrongExpectedVersion
+from shoal.errors import DataDirLocked, InvalidRequest, ShuttingDown, StreamTombstoned, WrongExpectedVersion
+from shoal.model.machine.commands import DeleteSnapshots
 from shoal.types import ANY_VERSION, NO_STREAM, NewEvent
 
 
@@ -70,3 +74,29 @@ async def test_a_closed_store_raises_shutting_down(tmp_path):
         pass
     with pytest.raises(ShuttingDown):
         await store.streams.append("s", NO_STREAM, [NewEvent("e", 1)])
+
+
+async def test_no_argument_puts_an_unreadable_entry_into_the_journal(tmp_path):
+    async with shoal.open(data_dir=tmp_path / "running") as store:
+        for name in ("soft", "hard", "kept"):
+            await store.streams.append(name, NO_STREAM, [NewEvent("e", 1)])
+        await store.streams.delete("soft", hard=None)
+        await store.streams.delete("hard", hard=1)
+        with pytest.raises(InvalidRequest, match="hard must be True or False"):
+            await store.streams.delete("kept", hard="false")
+        with pytest.raises(InvalidRequest, match="wrong type"):
+            await store._context.submit(DeleteSnapshots("main", "kept", "1"), "kept", 0)
+        await asyncio.to_thread(shutil.copytree, tmp_path / "running", tmp_path / "crashed")
+    async with shoal.open(data_dir=tmp_path / "crashed") as store:
+        assert await store.streams.list_streams() == ["kept"]
+        assert await store.streams.append("soft", NO_STREAM, [NewEvent("e", 2)]) == 1
+        with pytest.raises(StreamTombstoned):
+            await store.streams.read("hard")
+
+
+@pytest.mark.parametrize("flag", ["force", "dry_run", "require_snapshot"])
+async def test_a_text_is_not_taken_for_a_flag_of_scavenge(tmp_path, flag):
+    async with shoal.open(data_dir=tmp_path) as store:
+        await store.streams.append("s", NO_STREAM, [NewEvent("e", 1)] * 2)
+        with pytest.raises(InvalidRequest, match=f"{flag} must be True or False"):
+            await store.streams.scavenge("s", keep_versions=1, **{flag: "false"})

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 import msgspec
 
+from shoal.errors import InvalidRequest
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.time.corrections import Correction
 from shoal.security.tokens import Token
@@ -442,3 +443,14 @@ def decode(payload: bytes | memoryview) -> Proposal:
         return _decoder.decode(memoryview(payload)[1:])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise CodecError(f"entry cannot be decoded: {error}") from error
+
+
+def check_decodable(command: Command) -> None:
+    """Raise InvalidRequest if the command could not be read back from the log.
+
+    Encoding does not check the types of fields. An entry with a wrong type would stop every node that reads it.
+    """
+    try:
+        decode(encode(Proposal(0, 0, [command])))
+    except (ValueError, TypeError, OverflowError) as error:
+        raise InvalidRequest(f"an argument has the wrong type: {error}") from error

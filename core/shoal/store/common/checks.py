@@ -63,6 +63,13 @@ def check_flag(name: str, value: object) -> None:
         raise InvalidRequest(f"{name} must be True or False, not {value!r:.40}", pointer=name)
 
 
+def flag(name: str, value: object) -> bool:
+    """Convert an argument to a bool. Unlike `check_flag`, accept 0, 1 and None, as the first releases did."""
+    if value not in (0, 1, None):
+        check_flag(name, value)
+    return bool(value)
+
+
 def page_size(name: str, requested: Any, limits: Limits) -> int:
     """Return `requested`, capped at the node's page limit. Raises InvalidRequest unless it is a positive integer."""
     check_range(name, requested, 1, MAX_VERSION)

@@ -10,7 +10,7 @@ from shoal.accel.hash import xxh3_64
 from shoal.base.ids import EventIds
 from shoal.base.processes import not_ours, own
 from shoal.errors import InvalidRequest, NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
-from shoal.model.machine.commands import Command
+from shoal.model.machine.commands import Append, Command, Settle, check_decodable
 from shoal.model.reads.query import check_reached
 from shoal.model.time.steady_time import ClockState
 from shoal.store.common.archives import Archives
@@ -61,6 +61,8 @@ class Leadership(Protocol):
 
 
 _CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
+_FREQUENT = (Append, Settle)
+"""Commands that are too frequent for `check_decodable`. Their callers check every field."""
 
 
 class StoreContext:
@@ -152,11 +154,13 @@ class StoreContext:
     def submit(self, command: Command, stream_id: str, size: int) -> asyncio.Future[Any]:
         """Queue a command in the partition that `stream_id` hashes to.
 
-        Raises the errors of `Sequencer.submit` and `require_leader`.
+        Raises InvalidRequest, and the errors of `Sequencer.submit` and `require_leader`.
         """
         if self._closed:
             raise self.closed_error()
         self.leadership.require_leader()
+        if not isinstance(command, _FREQUENT):
+            check_decodable(command)
         lane = xxh3_64(stream_id.encode()) % self._partitions
         return self.sequencer.submit(
             command, size, lane=lane, lane_limit=self._queue_limit, timeout_ms=self.timeout_ms

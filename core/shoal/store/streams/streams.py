@@ -42,6 +42,7 @@ from shoal.store.common.checks import (
     check_flag,
     check_range,
     check_writes,
+    flag,
     is_backward,
     page_size,
     plain_version,
@@ -200,6 +201,7 @@ class LocalStreams(InProcessStreams):
         payload.check_writable_stream_id(stream_id, self._context.limits)
         expected_version = plain_version(expected_version)
         check_expected_version(expected_version)
+        hard = flag("hard", hard)
         context = self._context
         lost, end = [], 0
         if any(map(output_of, context.memory.subscriptions.values())):
@@ -234,6 +236,8 @@ class LocalStreams(InProcessStreams):
         check_stream_id(stream_id, context.limits)
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
+        for name, value in (("require_snapshot", require_snapshot), ("force", force), ("dry_run", dry_run)):
+            flag(name, value)
         self._check_archive(archive)
         if context.leadership.feature_level < CUTS:
             raise InvalidRequest(
