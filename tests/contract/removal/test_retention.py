@@ -80,3 +80,7 @@ async def test_a_reading_dated_2099_does_not_block_removal_by_time(any_store):
     for before, events in (("2002-01-01T00:00:00Z", 1), ("2060-01-01T00:00:00Z", 3)):
         done = await any_store.streams.scavenge("s", before=before, require_snapshot=False, dry_run=True)
         assert done.events == events
+
+
+async def test_a_pattern_that_is_no_stream_id_matches_nothing(any_store):
+    assert (await any_store.retention.set(".", name="dot", max_count=1)).streams == 0

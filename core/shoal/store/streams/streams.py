@@ -19,7 +19,7 @@ from shoal.errors import (
     ShoalError,
     Unavailable,
 )
-from shoal.model.encoding.names import check_stream_id
+from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.model.machine import payload
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
 from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
@@ -359,7 +359,7 @@ class LocalStreams(InProcessStreams):
         count = page_size("limit", count, context.limits)
         for name, value in (("prefix", prefix or None), ("pattern", pattern), ("after", after)):
             if value is not None:
-                payload.check_stream_id(value, context.limits, name)
+                check_text(value, context.limits.stream_id_bytes, name)
         await context.read_barrier(consistency)
         changed = context.memory.changed_heads()
         # Fetch extra rows, because streams with uncommitted deletes are filtered out below.
