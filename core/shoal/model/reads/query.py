@@ -72,6 +72,12 @@ def compile_filter(selection: EventFilter) -> Matches:
     return _all_of(parts)
 
 
+def compile_within_stream(selection: EventFilter) -> Matches | None:
+    """Like `compile_filter`, for a read that names its stream. Return None if every event of the stream matches."""
+    within = msgspec.structs.replace(selection, system=True, since=None)
+    return None if within == EventFilter(system=True) else compile_filter(within)
+
+
 def compile_query(query: Query) -> Matches:
     """Return a predicate that is true if any item of `query` matches.
 

@@ -10,6 +10,7 @@ from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.model.machine import payload
 from shoal.model.machine.head import Head
 from shoal.model.machine.sizes import row_bytes
+from shoal.model.reads.query import Matches
 from shoal.model.rows import (
     VERSION,
     Row,
@@ -155,7 +156,7 @@ async def _fetch_head(context: StoreContext, stream_id: str) -> Head | None:
 
 
 async def tail_stream(
-    context: StoreContext, stream_id: str, at: int, when: Span
+    context: StoreContext, stream_id: str, at: int, when: Span, matches: Matches | None
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
     """Yield pages of a stream's events after position `at` indefinitely, as `store_reads.tail_all` does."""
     found = await context.reader.run(context.queries.version_after, stream_id, at)
@@ -175,7 +176,11 @@ async def tail_stream(
             yield [], head
             continue
         # Filter in place, so that no second list keeps the events alive after the caller clears this list.
-        page.events[:] = [event for event in page.events if event.position > at]
+        page.events[:] = [
+            event
+            for event in page.events
+            if event.position > at and (matches is None or matches(stream_id, event.event_type, event.tags))
+        ]
         version = max(version or 0, page.version + 1) if page.next is None else page.next
         yield page.events, head if page.next is None else None
 

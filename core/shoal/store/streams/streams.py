@@ -29,6 +29,7 @@ from shoal.model.machine.subscriptions import output_of
 from shoal.model.reads.query import (
     check_condition,
     check_filter,
+    compile_within_stream,
     scope_of,
 )
 from shoal.model.rows import (
@@ -482,7 +483,9 @@ class LocalStreams(InProcessStreams):
         source = store_reads.tail_all(context, selection, after)
         if stream_id is not None:
             payload.check_stream_id(stream_id, context.limits)
-            source = stream_reads.tail_stream(context, stream_id, after, when)
+            source = stream_reads.tail_stream(
+                context, stream_id, after, when, compile_within_stream(selection)
+            )
         deletes = context.memory.deletes
         async for page, head in source:
             yield page, head
