@@ -70,6 +70,10 @@ class ShoalError(Exception):
         self.outcome: Outcome = outcome
         self.facts = facts
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support pickle and copy. By default they would call the constructor with the message as its only argument."""
+        return Exception.__new__, (type(self), *self.args), self.__dict__
+
 
 class InvalidRequest(ShoalError):
     """The request is malformed. `pointer` names the field (a JSON pointer or the name of a parameter)."""

@@ -224,6 +224,11 @@ class Appended(int):
             self.skipped = skipped
         return self
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Support pickle and copy. By default they would call the constructor with the version alone."""
+        fields = (self.stream_id, self.first_version, self.version, self.position, self.duplicate)
+        return Appended, (*fields, self.skipped)
+
     @property
     def version(self) -> int:
         """The stream's version, as a plain int."""
