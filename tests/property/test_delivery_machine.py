@@ -107,8 +107,9 @@ class DeliveryMachine(ConsumersMachine):
             each for each in self.log if to == "beginning" or each[0] > at or each[0] in self.ever_settled
         ]
         proposal_in_flight = self.proposal_in_flight
-        blocked = self.replica.blocked() if self.ordered else {}
-        self._lead(old.next_generation(self.replica.state, blocked), suspects_through=0)
+        new = old.next_generation(self.replica.state)
+        new.block(self.replica.blocked() if self.ordered else {})
+        self._lead(new, suspects_through=0)
         for name in before.consumers:
             self.leader.enter(name, pushed=before.calls[name].pushed)
         if proposal_in_flight is not None:

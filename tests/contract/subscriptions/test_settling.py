@@ -313,6 +313,21 @@ async def test_a_reset_to_a_position_keeps_the_events_parked_before_it(store):
     assert positions(await pull(store, 2)) == [3, 4]
 
 
+@pytest.mark.parametrize(("skipped", "delivered", "parked"), [(False, [], [1, 2]), (True, [2], [])])
+async def test_an_event_that_stays_parked_after_a_reset_still_holds_back_its_stream(
+    store, skipped, delivered, parked
+):
+    await prepared(store, 2, ordered=True)
+    await store.subscriptions.nack("sub", leases(await pull(store, 1)), "park")
+    await store.subscriptions.reset("sub", 1)
+    if skipped:
+        await store.subscriptions.skip_parked("sub")
+    events = await store.subscriptions.pull("sub")
+    assert positions(events) == delivered
+    await store.subscriptions.ack_through("sub", 1)  # returns when all earlier changes are stored
+    assert positions(await store.subscriptions.parked("sub")) == parked
+
+
 async def test_a_reset_to_the_end_delivers_only_new_events(store):
     await prepared(store)
     assert (await store.subscriptions.reset("sub", "end")).checkpoint == 3

@@ -342,6 +342,24 @@ async def test_a_stream_deleted_while_the_first_consumer_joins_is_not_blocked(
     assert places(await subscriptions.pull("sub")) == [3]
 
 
+async def test_a_reset_while_the_parked_streams_are_read_unblocks_them(node, subscriptions, monkeypatch):
+    await append(node, 1)
+    await subscriptions.create("all", None, "sub", ordered=True)
+    await subscriptions.nack("sub", leases(await subscriptions.pull("sub")), "park")
+    await subscriptions.leave("sub", "default")
+    subscriptions._drop_idle()
+    read = subscriptions._context.read_applied
+
+    async def slow(*arguments: Any) -> Any:
+        found = await read(*arguments)
+        monkeypatch.setattr(subscriptions._context, "read_applied", read)
+        await subscriptions.reset("sub", "beginning")
+        return found
+
+    monkeypatch.setattr(subscriptions._context, "read_applied", slow)
+    assert places(await subscriptions.pull("sub")) == [1]
+
+
 async def test_a_consumer_that_joins_while_the_store_closes_gets_an_error(node, subscriptions, monkeypatch):
     await subscriptions.create("all", None, "sub", ordered=True)
     read = subscriptions._context.read_applied

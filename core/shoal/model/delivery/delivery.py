@@ -83,11 +83,15 @@ class Delivery:
         self._with_rows: list[Item] = []
         self._highest = 0
 
-    def next_generation(self, state: SubscriptionState, blocked: Mapping[str, int] | None = None) -> Delivery:
+    def next_generation(self, state: SubscriptionState) -> Delivery:
         """Return a new `Delivery` for use after the subscription is reset, with the same consumers and no leases."""
-        new = Delivery(state, self._term, blocked=blocked, consumers=self.consumers.without_leases())
+        new = Delivery(state, self._term, consumers=self.consumers.without_leases())
         new.delivered, new.redeliveries = self.delivered, self.redeliveries
         return new
+
+    def block(self, blocked: Mapping[str, int]) -> None:
+        """Set the number of parked events of each stream. Call this after a reset, before any event is offered."""
+        self._parked = ParkedStreams(blocked)
 
     def change(self, options: SubscriptionOptions) -> None:
         """Switch to new options. Existing deadlines are kept.
@@ -352,10 +356,6 @@ class Delivery:
             if item.sent or item.failures:
                 self.redeliveries += 1
             item.sent = True
-
-    def must_record(self, items: Iterable[Item]) -> bool:
-        """Whether the delivery attempt must be stored before sending, because one of the events may crash the node."""
-        return any(item.suspect for item in items)
 
     def lease_of(self, item: Item) -> Lease:
         """The lease under which the item is delivered."""

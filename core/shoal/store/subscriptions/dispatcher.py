@@ -61,6 +61,7 @@ class Dispatcher:
         self._end_error: ShoalError | None = None
         self._lazy_timer: asyncio.TimerHandle | None = None
         self._logged_overdue = False
+        self._blocked_wanted = False
         suspects = context.memory.state.position if resumed else 0
         term = context.leadership.term
         self._begin(
@@ -205,6 +206,7 @@ class Dispatcher:
 
     async def _next_batch(self, consumer: str, count: int) -> list[Delivered]:
         """Lease up to `count` events to a consumer, without waiting for new ones."""
+        await self._load_blocked()
         delivery = self.delivery
         batch: list[Delivered] = []
         while not batch and delivery is self.delivery:
@@ -268,7 +270,8 @@ class Dispatcher:
             if len(rows) < len(items):
                 delivery.give_back([item for item in items if item.position not in rows])
                 self._wake()
-            if delivery.must_record(items):
+            if any(item.suspect for item in items):
+                # One of the events may crash the node, so store the delivery attempt before sending it.
                 await asyncio.shield(self._replicate_soon())
             if delivery is self.delivery:
                 batch = [
@@ -319,6 +322,13 @@ class Dispatcher:
                 delivery.drop_deleted(lost)
                 self._replicate_soon()
         return rows
+
+    async def _load_blocked(self) -> None:
+        """After a reset, find out which streams are still blocked by parked events."""
+        if self._blocked_wanted:
+            blocked = await blocked_streams(self._context, self._name)
+            self.delivery.block(blocked)
+            self._blocked_wanted = False
 
     async def _load_replays(self, delivery: Delivery) -> None:
         """Load the next parked events to replay, unless many events are already waiting for delivery."""
@@ -470,6 +480,7 @@ class Dispatcher:
         """Discard the parked events in a range of positions, except those being replayed, and return how many."""
         context, skipped = self._context, 0
         async with self._lock:  # The lock keeps a concurrent replay from leasing these events meanwhile.
+            await self._load_blocked()
             delivery = self.delivery
             busy = delivery.positions()
             while found := await context.read_applied(
@@ -592,6 +603,7 @@ class Dispatcher:
     def _restart(self, state: SubscriptionState) -> None:
         self._end_generation(NotFound("the subscription was reset meanwhile", subscription=self._name))
         self._begin(state, self.delivery.next_generation(state))
+        self._blocked_wanted = state.options.ordered
         self._wake()
 
     def _end_generation(self, error: ShoalError) -> None:
@@ -629,3 +641,19 @@ class Dispatcher:
     def _require_running(self) -> None:
         if self._end_error is not None:
             raise self._end_error
+
+
+async def blocked_streams(context: StoreContext, name: str) -> dict[str, int]:
+    """Map each stream to the number of its events that the subscription has parked."""
+
+    def version() -> tuple[int, int | None]:
+        state = context.memory.subscriptions.get(name)
+        return context.memory.deletes, None if state is None else state.life
+
+    while True:
+        # Query again after the deletion of a stream or a reset of the subscription. Otherwise a stream could stay
+        # blocked forever by parked events that no longer exist.
+        before = version()
+        blocked = await context.read_applied(context.queries.parked_streams, name)
+        if version() == before:
+            return blocked

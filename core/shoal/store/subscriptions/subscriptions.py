@@ -52,7 +52,7 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import hold_expired_us, selects_stream
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions.ack_writer import POSITION_BYTES
-from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher
+from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher, blocked_streams
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import Extensions
 from shoal.store.subscriptions.output_progress import OutputProgress
@@ -489,14 +489,8 @@ class LocalSubscriptions(Subscriptions):
             return dispatcher
         if len(self._dispatchers) >= self._drop_at:
             self._drop_idle()
-        blocked: dict[str, int] = {}
-        deletes = -1
-        while state.options.ordered and deletes != self._context.memory.deletes:
-            # Query again if a stream was deleted during the query. Otherwise that stream could stay blocked forever by
-            # parked events that no longer exist.
-            deletes = self._context.memory.deletes
-            blocked = await self._context.read_applied(self._context.queries.parked_streams, name)
-            state = self._require_same(name, state.created_us)
+        blocked = await blocked_streams(self._context, name) if state.options.ordered else {}
+        state = self._require_same(name, state.created_us)
         if self._closed:
             raise self._context.closed_error()
         # The term changed while waiting, so another leader may have delivered events meanwhile.
