@@ -7,10 +7,11 @@ import secrets
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import Any, Literal, Self, TypeVar
 
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import LeaseExpired, NotFound, ShoalError, ShuttingDown
 from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
 from shoal.store.consumer.worker_pool import Handler, Pool, reason_of
@@ -199,25 +200,20 @@ class PullingConsumer(Consumer):
 
     async def _leave(self, failure: Exception | None) -> None:
         """Send the pending acks and leave the subscription. Every step is tried even if an earlier step failed."""
-        try:
+        async with AsyncExitStack() as steps:  # the steps run in reverse order
+            if self._keep_alive_task is not None:
+                # Stop the keep-alives last, because the node assumes that the consumer has crashed when they stop.
+                steps.push_async_callback(cancel_and_wait, self._keep_alive_task)
+            steps.push_async_callback(
+                _unless_gone, partial(self._subscriptions.leave, self.name, self.consumer)
+            )
+            # The `async with` block raised an exception while it was processing this event.
+            if failure is not None and self._handed is not None:
+                nack = partial(self._subscriptions.nack, self.name, [self._handed.lease], "retry", None)
+                steps.push_async_callback(_unless_gone, partial(nack, reason_of(failure)))
+            steps.push_async_callback(_unless_gone, self.flush)
             if self._pulling is not None:
-                self._pulling.cancel()
-                await asyncio.gather(self._pulling, return_exceptions=True)
-        finally:
-            try:
-                await _unless_gone(self.flush())
-                # The `async with` block raised an exception while it was processing this event.
-                if failure is not None and self._handed is not None:
-                    lease, reason = self._handed.lease, reason_of(failure)
-                    await _unless_gone(self._subscriptions.nack(self.name, [lease], "retry", None, reason))
-            finally:
-                try:
-                    await _unless_gone(self._subscriptions.leave(self.name, self.consumer))
-                finally:
-                    # Stop the keep-alives last, because the node assumes that the consumer has crashed when they stop.
-                    if self._keep_alive_task is not None:
-                        self._keep_alive_task.cancel()
-                        await asyncio.gather(self._keep_alive_task, return_exceptions=True)
+                await cancel_and_wait(self._pulling)
 
     # -- iterating -------------------------------------------------------------------------------
 
@@ -393,9 +389,7 @@ class PullingConsumer(Consumer):
             self._iterating = False
 
 
-async def _unless_gone(call: Awaitable[object]) -> None:
-    """Await a cleanup call, ignoring the errors for a deleted subscription or a closing store."""
-    try:
-        await call
-    except (NotFound, ShuttingDown):
-        return
+async def _unless_gone(call: Callable[[], Awaitable[object]]) -> None:
+    """Make a cleanup call, ignoring the errors for a deleted subscription or a closing store."""
+    with suppress(NotFound, ShuttingDown):
+        await call()

@@ -446,6 +446,21 @@ async def test_an_exception_in_the_body_nacks_only_the_current_event():
     assert "ZeroDivisionError" in subscriptions.asked("nack")[0][3]
 
 
+async def test_the_failed_event_is_nacked_even_if_an_earlier_ack_came_too_late():
+    subscriptions = ScriptedSubscriptions(batch(1, 2, 3))
+    subscriptions.ack_responses = [LeaseExpired(leases=["l1"])]
+    with pytest.raises(ValueError, match="mine"):
+        async with subscriptions.consumer() as consumer:
+            await consumer.ack(await anext(consumer))
+            await anext(consumer)
+            raise ValueError("mine")
+    assert [call[:2] for call in subscriptions.calls[-3:]] == [
+        ("ack", ["l1"]),
+        ("nack", ["l2"]),
+        ("leave", "me"),
+    ]
+
+
 async def test_nothing_is_nacked_on_cancellation_or_when_all_events_are_settled():
     for end in (asyncio.CancelledError, KeyboardInterrupt):
         subscriptions = ScriptedSubscriptions(batch(1, 2))
