@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from urllib.parse import quote
-
 import msgspec
 
 from shoal.alarms.notify.attempt import TIMEOUT_S
@@ -11,6 +9,7 @@ from shoal.alarms.rules import AlarmRule, check_level_2
 from shoal.alarms.views import Alarm, AlarmList, AlarmTest
 from shoal.client import wire
 from shoal.client.retry import Effect
+from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
 
@@ -54,4 +53,4 @@ class RemoteAlarms:
 
 
 def _path(name: str) -> str:
-    return f"/alarms/{quote(name, safe='')}"
+    return f"/alarms/{path_segment(name)}"

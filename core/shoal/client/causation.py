@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 from typing import TypeVar
-from urllib.parse import quote
 
 import msgspec
 
 from shoal.client import wire
-from shoal.client.selections import BOUNDLESS, whole
+from shoal.client.selections import BOUNDLESS, path_segment, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
-from shoal.model.encoding.names import check_stream_id, check_text
+from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import ReadEvent
 from shoal.store.api import Causation
 from shoal.store.common.causation_walk import MAX_EVENTS, NO_CAUSE, Chain, Edge, Graph, TracedEvent
@@ -74,7 +73,7 @@ class RemoteCausation(Causation):
     async def get_correlated(
         self, correlation_id: str, *, count: int | None = None, consistency: Consistency | None = None
     ) -> list[Event]:
-        path = f"/correlations/{_segment(correlation_id, 'correlation_id')}"
+        path = f"/correlations/{path_segment(correlation_id, 'correlation_id')}"
         return await self._pages(Request("GET", path, consistency=consistency), count)
 
     async def get_chain(
@@ -128,12 +127,5 @@ def _of_event(event_id: str, part: str, stream_id: str | None, consistency: Cons
         check_stream_id(stream_id, BOUNDLESS, "stream")
         params["stream"] = stream_id
     return Request(
-        "GET", f"/events/{_segment(event_id, 'event_id')}/{part}", params=params, consistency=consistency
+        "GET", f"/events/{path_segment(event_id, 'event_id')}/{part}", params=params, consistency=consistency
     )
-
-
-def _segment(value: str, pointer: str) -> str:
-    check_text(value, BOUNDLESS.event_id_bytes, pointer)
-    if value in {".", ".."}:
-        raise InvalidRequest(f"{pointer} must not be '.' or '..', which a URL cannot hold", pointer=pointer)
-    return quote(value, safe="")

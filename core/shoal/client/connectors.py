@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from typing import Final, Generic, TypeVar
-from urllib.parse import quote
 
 import msgspec
 
 from shoal.alarms.views import TargetResult
 from shoal.client import wire
 from shoal.client.retry import Effect
+from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
 from shoal.connectors.definitions import Definition, Kind, check_level
 from shoal.connectors.views import Input, InputList, Output, OutputList
@@ -50,7 +50,7 @@ class RemoteConnectors(Generic[V]):
         await self._call(Request("DELETE", self._path(name), Effect.ONCE, wait_ms=_WAIT_MS))
 
     def _path(self, name: str) -> str:
-        return f"/{self._kind}s/{quote(name, safe='')}"
+        return f"/{self._kind}s/{path_segment(name)}"
 
     async def _call(self, request: Request) -> bytes:
         try:

@@ -22,13 +22,12 @@ from shoal.client.http_request import HttpExchange, trusting
 from shoal.client.members import is_node_url
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
-from shoal.client.selections import BOUNDLESS, stream_path, whole
+from shoal.client.selections import stream_path, whole
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
 from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
 from shoal.errors import ConfigError, InvalidRequest, ShoalError
-from shoal.model.machine.payload import check_stream_id
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.security.tokens import check_sendable
 from shoal.store.api import Causation, Retention, Snapshots, Store, Streams, Subscriptions, documented_by
@@ -94,7 +93,6 @@ class RemoteStore:
         consistency: Consistency | None = None,
         exact: bool = False,
     ) -> AggregateResult:
-        check_stream_id(stream_id, BOUNDLESS)
         params = {"finalize": "true" if finalize else "false", "fold": fold}
         if at is not None:
             params["at"] = str(whole(at, "at"))

@@ -5,13 +5,12 @@ from __future__ import annotations
 import builtins
 from collections.abc import Iterator
 from contextlib import contextmanager
-from urllib.parse import quote
 
 import msgspec
 
 from shoal.client import wire
 from shoal.client.retry import Effect
-from shoal.client.selections import BOUNDLESS
+from shoal.client.selections import BOUNDLESS, path_segment
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
 from shoal.model.machine.retention_policies import check_policy, with_archive, with_conflicts
@@ -89,4 +88,4 @@ class RemoteRetention(Retention):
 
 
 def _path(name: str) -> str:
-    return f"/retention/{quote(name, safe='')}"
+    return f"/retention/{path_segment(name)}"

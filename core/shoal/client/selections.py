@@ -6,6 +6,7 @@ from typing import Any
 from urllib.parse import quote
 
 from shoal.errors import InvalidRequest
+from shoal.model.encoding.names import check_stream_id
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.types import EventFilter, Limits, Moment, Query, QueryItem
 
@@ -26,8 +27,14 @@ BOUNDLESS = Limits(
 
 
 def stream_path(stream_id: str) -> str:
-    """Return the URL path of a stream. `stream_id` must already be validated."""
-    return f"/streams/{quote(stream_id, safe='')}"
+    """Return the URL path of a stream. Raises InvalidRequest."""
+    return f"/streams/{path_segment(stream_id, 'stream_id')}"
+
+
+def path_segment(name: str, pointer: str = "name") -> str:
+    """Percent-encode an id or a name for a URL path. Raises InvalidRequest if a path cannot contain it."""
+    check_stream_id(str(name) if isinstance(name, str) else name, BOUNDLESS, pointer)  # accepts a StrEnum
+    return quote(name, safe="")
 
 
 def whole(value: Any, pointer: str) -> int:

@@ -14,7 +14,7 @@ from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
-from shoal.model.machine.payload import check_stream_id, encode_metadata, encode_value
+from shoal.model.machine.payload import encode_metadata, encode_value
 from shoal.store.api import Snapshots
 from shoal.types import Consistency, Snapshot
 
@@ -32,7 +32,7 @@ class RemoteSnapshots(Snapshots):
         data: Any,
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
-        path = _path(stream_id, version)
+        path = _one(stream_id, version)
         body = wire.snapshot_body(
             *encode_value(data, BOUNDLESS, "/data"), *encode_metadata(metadata, BOUNDLESS, "/metadata")
         )
@@ -41,16 +41,16 @@ class RemoteSnapshots(Snapshots):
         )
 
     async def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
-        return _snapshot(await self._get(f"{_path(stream_id)}/latest", consistency))
+        return _snapshot(await self._get(f"{_all(stream_id)}/latest", consistency))
 
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
-        return _snapshot(await self._get(_path(stream_id, version), consistency))
+        return _snapshot(await self._get(_one(stream_id, version), consistency))
 
     async def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
         try:
-            reply = await self._get(_path(stream_id), consistency)
+            reply = await self._get(_all(stream_id), consistency)
         except InvalidRequest as error:
             versions = error.facts.get("versions")
             if not isinstance(versions, Sequence) or len(versions) != error.facts.get("count"):
@@ -72,10 +72,10 @@ class RemoteSnapshots(Snapshots):
         return found
 
     async def delete(self, stream_id: str) -> None:
-        await self._transport.call(Request("DELETE", _path(stream_id), Effect.ONCE))
+        await self._transport.call(Request("DELETE", _all(stream_id), Effect.ONCE))
 
     async def delete_at(self, stream_id: str, version: int) -> None:
-        await self._transport.call(Request("DELETE", _path(stream_id, version), Effect.ONCE))
+        await self._transport.call(Request("DELETE", _one(stream_id, version), Effect.ONCE))
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
         try:
@@ -100,10 +100,12 @@ class RemoteSnapshots(Snapshots):
         return await self._transport.call(Request("GET", path, consistency=consistency))
 
 
-def _path(stream_id: str, version: int | None = None) -> str:
-    check_stream_id(stream_id, BOUNDLESS)
-    path = f"{stream_path(stream_id)}/snapshots"
-    return path if version is None else f"{path}/{whole(version, 'version')}"
+def _all(stream_id: str) -> str:
+    return f"{stream_path(stream_id)}/snapshots"
+
+
+def _one(stream_id: str, version: int) -> str:
+    return f"{_all(stream_id)}/{whole(version, 'version')}"
 
 
 def _snapshot(reply: Reply) -> Snapshot:

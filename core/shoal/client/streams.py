@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final
-from urllib.parse import quote
 
 import msgspec
 
@@ -19,6 +18,7 @@ from shoal.client.selections import (
     as_query,
     filter_params,
     fits_parameters,
+    path_segment,
     stream_path,
     time_params,
     whole,
@@ -144,7 +144,6 @@ class RemoteStreams(Streams):
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
-        check_stream_id(stream_id, BOUNDLESS)
         params = {"hard": "true"} if hard else {}
         if expected_version != ANY_VERSION:
             params["expected_version"] = str(whole(expected_version, "expected_version"))
@@ -165,7 +164,6 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> Scavenged:
-        check_stream_id(stream_id, BOUNDLESS)
         fields = _removal_fields(
             before_version,
             before,
@@ -177,7 +175,7 @@ class RemoteStreams(Streams):
         )
         events = size = 0
         while True:
-            batch_size = _SCAVENGE_BATCH if limit is None else limit - events
+            batch_size = _SCAVENGE_BATCH if limit is None else whole(limit, "limit") - events
             fields["limit"] = limit if dry_run else batch_size
             done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, fields, Scavenged)
             events, size = events + done.events, size + done.bytes
@@ -242,7 +240,6 @@ class RemoteStreams(Streams):
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> StreamPage:
-        check_stream_id(stream_id, BOUNDLESS)
         params = {"limit": str(whole(count, "count")), "direction": direction}
         if start is not None:
             params["from"] = str(whole(start, "start"))
@@ -254,13 +251,11 @@ class RemoteStreams(Streams):
     async def read_event(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Event:
-        check_stream_id(stream_id, BOUNDLESS)
         path = f"{stream_path(stream_id)}/{whole(version, 'version')}"
         reply = await self._get(path, {}, consistency)
         return wire.decode(reply.body, event_json.ReadEvent).event()
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
-        check_stream_id(stream_id, BOUNDLESS)
         try:
             reply = await self._transport.call(
                 Request("HEAD", stream_path(stream_id), consistency=consistency)
@@ -345,10 +340,8 @@ class RemoteStreams(Streams):
     async def find_event(
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
     ) -> Event:
-        if not event_id or event_id in {".", ".."}:
-            raise InvalidRequest("event_id must not be empty, '.' or '..'", pointer="event_id")
         params = {} if stream_id is None else {"stream": stream_id}
-        reply = await self._get(f"/events/{quote(event_id, safe='')}", params, consistency)
+        reply = await self._get(f"/events/{path_segment(event_id, 'event_id')}", params, consistency)
         return wire.decode(reply.body, event_json.ReadEvent).event()
 
     async def list_page(

@@ -8,17 +8,15 @@ import logging
 from collections.abc import Mapping, Sequence
 from itertools import chain, repeat
 from typing import Any
-from urllib.parse import quote
 
 from shoal import response_json
 from shoal.client import wire
 from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
-from shoal.client.selections import BOUNDLESS, whole
+from shoal.client.selections import BOUNDLESS, path_segment, whole
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, ShoalError
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
-from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.checks import check_events
@@ -367,9 +365,7 @@ def _is_place(start: Beginning | int | None) -> bool:
 
 
 def _path(name: str) -> str:
-    # A subscription name in a URL must follow the same rules as a stream id.
-    check_stream_id(name, BOUNDLESS, "name")
-    return f"/subscriptions/{quote(name, safe='')}"
+    return f"/subscriptions/{path_segment(name)}"
 
 
 def _key(key: Sequence[str]) -> tuple[str, str | None]:
@@ -377,7 +373,7 @@ def _key(key: Sequence[str]) -> tuple[str, str | None]:
     match key:
         case (name,):
             return name, None
-        case (kind, name):
+        case (str() as kind, name):
             return name, kind
     raise InvalidRequest("pass either a subscription's name, or its type and name", pointer="name")
 

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint
-from shoal.client.selections import filter_params, fits_parameters, stream_path, time_params
+from shoal.client.selections import filter_params, fits_parameters, stream_path, time_params, whole
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unreachable
@@ -45,7 +45,7 @@ class RemoteTail:
         """Yield the events after position `after` (None: only new events), and one CaughtUp after the stored ones."""
         if after is None:
             after = await self._head() if self._since is None else 0
-        self._position = after
+        self._position = whole(after, "after")
         options = self._transport.options
         connected, failures = False, 0
         while True:

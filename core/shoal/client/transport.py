@@ -16,7 +16,7 @@ from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
-from shoal.errors import OtherHistory, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
+from shoal.errors import InvalidRequest, OtherHistory, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
 from shoal.types import JSON, Consistency
 
 CALLS_AT_ONCE = 100
@@ -261,13 +261,16 @@ class HttpTransport:
         self.saw(int(position) if position.isascii() and position.isdigit() else 0)
 
     def _params(self, request: Request) -> Mapping[str, str]:
-        """Return the request's query parameters.
+        """Return the request's query parameters. Raises InvalidRequest if a caller passed something other than text.
 
         For a read, add `wait_for`, which makes a lagging node catch up to `seen_position` before it responds.
         """
         params = request.params
         if request.consistency is not None:
             params = {**params, "consistency": request.consistency}
+        for name in params:
+            if not isinstance(value := params[name], str):
+                raise InvalidRequest(f"{name} must be a str, not {type(value).__name__}", pointer=name)
         if request.effect is not Effect.NONE or request.of_node or not self.several or not self.seen_position:
             return params
         return {**params, "wait_for": str(self.seen_position), "wait_ms": str(self.options.attempt_ms // 2)}
