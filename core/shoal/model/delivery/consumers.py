@@ -116,6 +116,15 @@ class Consumers:
         """Return whether the consumer is registered and may receive events."""
         return self.active() == name if options.strategy == "single" else name in self._known
 
+    def is_late(self, name: str) -> bool:
+        """Return whether a push consumer let a lease expire and has not responded since."""
+        grant = self.grant(name)
+        return grant.pushed and grant.late
+
+    def may_lease(self, name: str, options: SubscriptionOptions) -> bool:
+        """Return whether the consumer is active and not late."""
+        return self.is_active(name, options) and not self.is_late(name)
+
     def newly_waits_for(self, name: str) -> str | None:
         """Return the name of the active consumer, for which the standby consumer `name` is waiting.
 

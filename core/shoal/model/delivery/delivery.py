@@ -64,7 +64,7 @@ class Delivery:
         self._window = Window()
         self._ready_queues = ReadyQueues(self.options)
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
-        self._ranges = LeasedRanges(self._window, self._changes, self.consumers)
+        self._ranges = LeasedRanges()
         self._checks = LeaseChecks(term, state.life, self._window, self._changes)
         self._parked = ParkedStreams(blocked or {})
         self.life = state.life
@@ -149,10 +149,6 @@ class Delivery:
         """The number of changes that have not been replicated yet."""
         return len(self._changes) + self._ranges.unreplicated
 
-    def advance(self, head: int) -> None:
-        """Record that all matching events up to position `head` have been passed to `offer`."""
-        self.scanned = max(self.scanned, head)
-
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
         """Map each (stream id, version) in `events` to its item. Events outside the window are omitted."""
         self._split_ranges()
@@ -215,12 +211,8 @@ class Delivery:
             self._pause(item, due_ms)
 
     def _admit(self, row: Row) -> Item:
-        item = Item(
-            row[POSITION],
-            row[STREAM_ID],
-            row[VERSION],
-            self._failures.pop(row[POSITION], 0) if self._failures else 0,
-        )
+        failures = self._failures.pop(row[POSITION], 0) if self._failures else 0
+        item = Item(row[POSITION], row[STREAM_ID], row[VERSION], failures)
         if self._suspects and item.position <= self._suspects_through:
             self._suspects -= 1
             item.suspect = True
@@ -258,13 +250,13 @@ class Delivery:
     def lease(self, consumer: str, count: int, now_ms: int) -> list[Item]:
         """Lease up to `count` ready events to a consumer. An unregistered or inactive consumer receives none."""
         self.blocked_by_suspect = self._isolated is not None and self._isolated.state == LEASED
-        if self.blocked_by_suspect or not self.consumers.is_active(consumer, self.options):
-            return []
-        if self.is_late(consumer):
+        if self.blocked_by_suspect or not self.consumers.may_lease(consumer, self.options):
             return []
         self._now_ms = now_ms
         grant = self.consumers.grant(consumer)
-        count = min(count, self.options.max_in_flight - self.in_flight, self._share(consumer))
+        count = min(count, self.options.max_in_flight - self.in_flight)
+        if self.options.strategy != "single" and self.consumers.count > 1:
+            count = min(count, self._ready_queues.share(consumer, self.consumers.count))
         taken: list[Item] = []
         self._ready_queues.begin_call()
         while len(taken) < count:
@@ -290,6 +282,7 @@ class Delivery:
         options = self.options
         if (
             not 0 < len(rows) <= options.max_in_flight
+            or self._window
             or not self._ranges.is_open_to(consumer)
             or not self.consumers.is_active(consumer, options)
             or (options.strategy != "single" and self.consumers.count > 1)
@@ -300,7 +293,8 @@ class Delivery:
         ):
             return []
         tokens = first_tokens(self._term, self.life, rows)
-        self._ranges.lease(rows, tokens, self.consumers.grant(consumer), now_ms + options.ack_timeout_ms)
+        grant, due_ms = self.consumers.grant(consumer), now_ms + options.ack_timeout_ms
+        self.consumers.add_leases(consumer, self._ranges.lease(rows, tokens, grant, due_ms))
         self._now_ms, self._highest, self.blocked_by_suspect = now_ms, rows[-1][POSITION], False
         self.in_flight += len(rows)
         self.delivered += len(rows)
@@ -308,19 +302,19 @@ class Delivery:
 
     def _split_ranges(self) -> None:
         """Give each event an item. This must precede every lookup and change of a single event."""
-        self._ranges.split(self._ready_queues, ordered=self.options.ordered)
-
-    def is_late(self, consumer: str) -> bool:
-        """Whether a push consumer let a lease expire and has not responded since."""
-        grant = self.consumers.grant(consumer)
-        return grant.pushed and grant.late
-
-    def _share(self, consumer: str) -> int:
-        """Return how many events the consumer may take, so that competing consumers get equal shares."""
-        if self.options.strategy == "single" or self.consumers.count < 2:
-            return self.options.max_in_flight
-        own, shared = self._ready_queues.ready(consumer)
-        return own - (-shared // self.consumers.count)
+        if not self._ranges.size:
+            return
+        proposed, acked, leased = self._ranges.split()
+        self._changes.add_acks(proposed, acked)
+        for item in (*proposed, *acked, *leased):
+            self._window.add(item, chained=self.options.ordered)
+            self._ready_queues.add(item)
+            self._ready_queues.hold(item)
+        if leased:
+            first = leased[0]
+            first.grant.current, first.reached = first, True
+            first.grant.ahead.extend(leased[1:])
+            self._window.at(first, LEASED, first.due_ms)
 
     def _needs_isolation(self, item: Item) -> bool:
         """Whether to send the event alone because it may crash the node. A crash then counts against no other event."""
@@ -356,6 +350,10 @@ class Delivery:
             if item.sent or item.failures:
                 self.redeliveries += 1
             item.sent = True
+
+    def must_record(self, items: Iterable[Item]) -> bool:
+        """Whether the delivery attempt must be stored before sending, because one of the events may crash the node."""
+        return any(item.suspect for item in items)
 
     def lease_of(self, item: Item) -> Lease:
         """The lease under which the item is delivered."""
@@ -431,10 +429,7 @@ class Delivery:
         self._take_back_behind(item)
 
     def _note_activity(self, item: Item) -> None:
-        """Record that the consumer is working on `item`.
-
-        Renew its expired leases on events that no other consumer took.
-        """
+        """Record that the consumer is working on `item`, and renew its expired leases that nobody else took."""
         grant = item.grant
         if grant is NOBODY:
             return
@@ -456,11 +451,7 @@ class Delivery:
     # -- settling --------------------------------------------------------------------------------
 
     def ack(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
-        """Acknowledge leased events, all or none.
-
-        Raises LeaseExpired if a lease is no longer valid, InvalidRequest if it was never issued, and NoLeader if a
-        newer leader issued it.
-        """
+        """Acknowledge leased events, all or none. Raises the errors of `LeaseChecks.look_up`."""
         items, early = self._leased(leases, head)
         self._now_ms = now_ms
         self._changes.early.update(early)
@@ -468,8 +459,12 @@ class Delivery:
 
     def ack_range(self, tokens: Sequence[str], now_ms: int) -> bool:
         """Acknowledge the first events of the leased range. Returns False if `tokens` need `ack` instead."""
-        if not self._ranges.ack(tokens, now_ms, self.options.ack_timeout_ms):
+        acked = self._ranges.ack(tokens, now_ms + self.options.ack_timeout_ms)
+        if acked is None:
             return False
+        grant, positions = acked
+        self.consumers.receive(grant, now_ms)
+        self.consumers.remove_leases(grant.consumer, positions)
         self._now_ms = now_ms
         self.in_flight -= len(tokens)
         return True
@@ -600,10 +595,7 @@ class Delivery:
             self._start_next(grant)
 
     def _start_next(self, grant: Grant) -> None:
-        """Start the ack timeout of the next event that was sent in `grant`.
-
-        The consumer has finished the previous one.
-        """
+        """Start the ack timeout of the next event in `grant`, because the consumer has finished the previous one."""
         if (item := grant.advance()) is not None:
             self._start_timeout(item)
 
@@ -777,7 +769,10 @@ class Delivery:
                     self._parked.revert(item, was_parked=was_parked)
                 item.stored |= was_parked  # the failed command may still have parked the event
                 self._restore(item, was_leased=state == LEASED, lease_valid=due_ms > now_ms)
-        self._changes.requeue(settlement.attempts, park.values(), self.is_settled)
+        self._changes.requeue(
+            [each for each in settlement.attempts if not self.is_settled(each[0])],
+            [each for each in park.values() if not self.is_settled(each.position)],
+        )
 
     def _end_settlement(self, *, decided: bool) -> Settlement:
         if self._missed_replays:

@@ -35,6 +35,9 @@ class LeaseChecks:
 
         The positions belong to events that an earlier leader leased and that this node has not read yet. A lease on an
         acknowledged event is ignored, because the consumer may be retrying its request.
+
+        Raises LeaseExpired if a lease is no longer valid, InvalidRequest if it was never issued, and NoLeader if a
+        newer leader issued it.
         """
         held: dict[int, Item] = {}
         early: set[int] = set()

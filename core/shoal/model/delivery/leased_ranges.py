@@ -9,10 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from shoal.model.delivery.consumers import Consumers
-from shoal.model.delivery.ready_queues import ReadyQueues
-from shoal.model.delivery.settlement import UnreplicatedChanges
-from shoal.model.delivery.window import LEASED, SETTLING, Grant, Item, Window
+from shoal.model.delivery.window import LEASED, SETTLING, Grant, Item
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 
 
@@ -45,10 +42,7 @@ class _Range(NamedTuple):
 class LeasedRanges:
     """The ranges of one consumer. In order of position: acks in replication, newer acks, and one leased range."""
 
-    def __init__(self, window: Window, changes: UnreplicatedChanges, consumers: Consumers) -> None:
-        self._window = window
-        self._changes = changes
-        self._consumers = consumers
+    def __init__(self) -> None:
         self._proposed: list[_Range] = []
         self._acked: list[_Range] = []
         self._leased: _Range | None = None
@@ -79,33 +73,35 @@ class LeasedRanges:
         return None if self._leased is None else self._leased.positions[0]
 
     def is_open_to(self, consumer: str) -> bool:
-        """Whether nothing else is outstanding, so that the consumer's next batch can be a range."""
-        return not self._window and self._leased is None and (not self.size or consumer == self._consumer)
+        """Whether the consumer may lease a new range: none is leased, and none belongs to another consumer."""
+        return self._leased is None and (not self.size or consumer == self._consumer)
 
-    def lease(self, rows: Sequence[Row], tokens: list[str], grant: Grant, due_ms: int) -> None:
-        """Lease the events of `rows` under `tokens`. The caller must have checked `is_open_to`."""
+    def lease(self, rows: Sequence[Row], tokens: list[str], grant: Grant, due_ms: int) -> list[int]:
+        """Lease the events of `rows` under `tokens`, and return their positions. Check `is_open_to` first."""
         positions = [row[POSITION] for row in rows]
         stream_ids, versions = [row[STREAM_ID] for row in rows], [row[VERSION] for row in rows]
         self._leased = _Range(positions, stream_ids, versions, grant, due_ms)
         self._tokens, self._consumer = tokens.copy(), grant.consumer
-        self._consumers.add_leases(grant.consumer, positions)
         self.size += len(rows)
+        return positions
 
-    def ack(self, tokens: Sequence[str], now_ms: int, timeout_ms: int) -> bool:
-        """Acknowledge the first leased events. Returns False and changes nothing if `tokens` are not exactly theirs."""
-        leased, count, due_ms = self._leased, len(tokens), now_ms + timeout_ms
+    def ack(self, tokens: Sequence[str], due_ms: int) -> tuple[Grant, list[int]] | None:
+        """Acknowledge the first leased events, and return their grant and positions. The next lease ends at `due_ms`.
+
+        Returns None and changes nothing if `tokens` are not exactly the tokens of the first events.
+        """
+        leased, count = self._leased, len(tokens)
         if leased is None or not count or self._tokens[:count] != list(tokens):
-            return False
+            return None
         del self._tokens[:count]
-        self._consumers.receive(leased.grant, now_ms)
-        self._consumers.remove_leases(self._consumer, leased.positions[:count])
+        positions = leased.positions[:count]
         # The leases continue if the acks cannot be stored. Only the first event's timeout had started before now.
         self._acked.append(leased.cut(1, leased.due_ms))
         if count > 1:
             self._acked.append(leased.cut(count - 1, due_ms))
         self._leased = leased._replace(due_ms=due_ms) if self._tokens else None
         self.unreplicated += count
-        return True
+        return leased.grant, positions
 
     def propose(self) -> None:
         """Record that a new settlement moves the checkpoint past all acknowledged ranges."""
@@ -116,24 +112,13 @@ class LeasedRanges:
         self.size -= sum(len(each.positions) for each in self._proposed)
         self._proposed = []
 
-    def split(self, queues: ReadyQueues, *, ordered: bool) -> None:
-        """Replace all ranges with items, in the state that leasing and acknowledging each event would have left."""
-        if not self.size:
-            return
-        items: list[Item] = []
-        for ranges in (self._proposed, self._acked):
-            for each in ranges:
-                items += each.items(SETTLING)
-                self._changes.settle_range(each.positions, each.due_ms, proposed=ranges is self._proposed)
+    def split(self) -> tuple[list[Item], list[Item], list[Item]]:
+        """Remove all ranges, and return their events as items: (acks in replication, newer acks, leased events)."""
+        proposed, acked = (
+            [item for each in ranges for item in each.items(SETTLING)]
+            for ranges in (self._proposed, self._acked)
+        )
         leased = [] if self._leased is None else self._leased.items(LEASED)
-        for item in items + leased:
-            self._window.add(item, chained=ordered)
-            queues.add(item)
-            queues.hold(item)
-        if leased:
-            first = leased[0]
-            first.grant.current, first.reached = first, True
-            first.grant.ahead.extend(leased[1:])
-            self._window.at(first, LEASED, first.due_ms)
         self._proposed, self._acked, self._leased, self._tokens = [], [], None, []
         self.size = self.unreplicated = 0
+        return proposed, acked, leased

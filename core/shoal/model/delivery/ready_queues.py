@@ -115,6 +115,11 @@ class ReadyQueues:
             return 0, 0 if lane is None else lane.ready
         return self._ready.get(consumer, 0), self._ready.get(ANYBODY, 0)
 
+    def share(self, consumer: str, consumers: int) -> int:
+        """Return how many items the consumer may take, so that all `consumers` competing ones get equal shares."""
+        own, shared = self.ready(consumer)
+        return own - (-shared // consumers)
+
     def begin_call(self) -> None:
         """Start a new batch of leases. With `ordered`, all in-flight events of a stream must be from the same batch."""
         self._call += 1
@@ -138,9 +143,7 @@ class ReadyQueues:
         """Return whether a ready item can go back to its previous consumer without violating its stream's order."""
         if not self._by_stream:
             return True
-        before = item.before
-        while before is not None and before.state == SETTLING:
-            before = before.before
+        before = item.unsettled_before()
         follows = before is None or (before.state == LEASED and before.grant is item.grant)
         return follows and self._lane(item).owner() in {ANYBODY, item.consumer}
 
@@ -156,7 +159,7 @@ class ReadyQueues:
         lane.size -= 1
         if not lane.size:
             self._place(lane, None, None)
-            del self._lanes[self._name(item)]
+            del self._lanes[item.stream_id if self._by_stream else ANYBODY]
 
     def fresh(self, item: Item) -> None:
         """Add an item that is ready for the first time. Such items must be added in the order of their positions."""
@@ -178,12 +181,10 @@ class ReadyQueues:
 
     def lease(self, item: Item) -> None:
         """Dequeue an item that has just been leased, and reserve its stream for its consumer."""
-        lane = self._lane(item)
-        self._count(lane, -1)
+        self._count(self._lane(item), -1)
         item.call = self._call
-        if self._by_stream:
-            lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
-            self._update_place(item, lane)
+        if self._by_stream:  # saves a call in the usual case
+            self.hold(item)
 
     def drop(self, item: Item, *, ready: bool) -> None:
         """Dequeue a ready or waiting item without leasing it."""
@@ -217,9 +218,6 @@ class ReadyQueues:
             self._update_place(item, lane)
 
     # -- lanes and their places ------------------------------------------------------------------
-
-    def _name(self, item: Item) -> str:
-        return item.stream_id if self._by_stream else ANYBODY
 
     def _lane(self, item: Item) -> _Lane:
         name = item.stream_id if self._by_stream else ANYBODY
@@ -294,9 +292,7 @@ class ReadyQueues:
 
     def _follows(self, item: Item) -> bool:
         """Return whether all earlier items of the stream are done or were leased in the current batch."""
-        before = item.before
-        while before is not None and before.state == SETTLING:
-            before = before.before
+        before = item.unsettled_before()
         return before is None or self._is_leased_in_this_call(before)
 
     def _is_leased_in_this_call(self, item: Item) -> bool:

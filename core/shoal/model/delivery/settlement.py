@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from heapq import heappop, heappush
 from typing import Final
 
@@ -79,10 +79,11 @@ class UnreplicatedChanges:
         if item.replay or item.stored:
             self._unpark.add(item.position)
 
-    def settle_range(self, positions: Iterable[int], due_ms: int, *, proposed: bool) -> None:
-        """Record the acks of leased events. If `proposed`, the checkpoint of the batch in flight covers them."""
-        before = self._in_flight.before if proposed and self._in_flight else self._pending
-        before.update(dict.fromkeys(positions, (LEASED, due_ms)))
+    def add_acks(self, proposed: Iterable[Item], newer: Iterable[Item]) -> None:
+        """Record the acks of leased events. The checkpoint of the batch in flight covers the `proposed` ones."""
+        in_flight = self._in_flight.before if self._in_flight else self._pending
+        in_flight.update((item.position, (LEASED, item.due_ms)) for item in proposed)
+        self._pending.update((item.position, (LEASED, item.due_ms)) for item in newer)
 
     def is_settled(self, position: int) -> bool:
         """Return whether an event outside the window is acknowledged, skipped or parked, even if not yet durably."""
@@ -119,16 +120,12 @@ class UnreplicatedChanges:
             self._remember(settlement.settled)
         return settlement
 
-    def requeue(
-        self, attempts: Iterable[tuple[int, int]], park: Iterable[Parked], is_settled: Callable[[int], bool]
-    ) -> None:
-        """Queue the changes of a failed batch again, unless they have been superseded."""
+    def requeue(self, attempts: Iterable[tuple[int, int]], park: Iterable[Parked]) -> None:
+        """Queue the changes of a failed batch again, unless newer changes of the same events are queued."""
         for position, failures in attempts:
-            if not is_settled(position):
-                self.attempts.setdefault(position, failures)
+            self.attempts.setdefault(position, failures)
         for each in park:
-            if not is_settled(each.position):
-                self.park.setdefault(each.position, each)
+            self.park.setdefault(each.position, each)
 
     def _remember(self, settled: list[int]) -> None:
         new = [position for position in settled if position not in self.settled]

@@ -130,6 +130,13 @@ class Item:
         """The consumer that has leased the event, or was the last to lease it."""
         return self.grant.consumer
 
+    def unsettled_before(self) -> Item | None:
+        """The nearest earlier item in this item's stream that still needs an ack, if the subscription is ordered."""
+        item = self.before
+        while item is not None and item.state == SETTLING:
+            item = item.before
+        return item
+
     def later(self) -> Iterator[Item]:
         """The items after this one in its stream, if the subscription is ordered."""
         item = self.after

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any
 
 from shoal import telemetry
@@ -15,7 +15,8 @@ from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.lease_tokens import Lease, read_lease
 from shoal.model.delivery.selectors import Selector
 from shoal.model.delivery.window import LEASED, Item
-from shoal.model.machine.commands import Settle
+from shoal.model.machine.commands import ExtendLeases, Settle
+from shoal.model.machine.feature_levels import EXTENSIONS_SHARED
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState, subscription_not_found
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
@@ -121,7 +122,7 @@ class Dispatcher:
         try:
             while not call.left:
                 credit = prefetch - self.delivery.consumers.leased(consumer)
-                if credit > 0 and not self.delivery.is_late(consumer):
+                if credit > 0 and not self.delivery.consumers.is_late(consumer):
                     batch = await self._take(call, credit, None)
                     if batch:
                         yield batch
@@ -138,10 +139,14 @@ class Dispatcher:
             )
 
     def _enter(self, consumer: str, *, pushed: bool = False) -> OpenCall:
-        self._require_running()
-        self._expire()
+        self._begin_request()
         self.delivery.consumers.begin_call(consumer, self._context.now_ms(), pushed=pushed)
         return self._calls.begin(consumer)
+
+    def _begin_request(self) -> None:
+        """Raise if the dispatcher has ended. Otherwise process the timeouts that are due before the request."""
+        self._require_running()
+        self._expire()
 
     def _expire(self) -> None:
         """Process the timeouts that are due: of leases, of retry delays, and of consumers, which are removed."""
@@ -270,8 +275,7 @@ class Dispatcher:
             if len(rows) < len(items):
                 delivery.give_back([item for item in items if item.position not in rows])
                 self._wake()
-            if any(item.suspect for item in items):
-                # One of the events may crash the node, so store the delivery attempt before sending it.
+            if delivery.must_record(items):
                 await asyncio.shield(self._replicate_soon())
             if delivery is self.delivery:
                 batch = [
@@ -378,11 +382,9 @@ class Dispatcher:
 
     def _wake(self) -> None:
         delivery = self.delivery
-        self._calls.wake(
-            lambda consumer: (
-                self._end_error is not None or delivery.consumers.is_active(consumer, delivery.options)
-            )
-        )
+        for call in self._calls.waiting:
+            if self._end_error is not None or delivery.consumers.is_active(call.consumer, delivery.options):
+                call.wake()
 
     def _set_timer(self) -> None:
         """Set the timer for the earliest deadline that the `Delivery` state machine has."""
@@ -411,7 +413,7 @@ class Dispatcher:
         While the subscription is caught up and no new event matches, this position can advance to the end of the store.
         """
         if self._source.listening:
-            self.delivery.advance(self._context.memory.state.position)
+            self.delivery.offer((), self._context.memory.state.position)
         return self.delivery.reached
 
     @property
@@ -430,8 +432,7 @@ class Dispatcher:
 
         Raises the errors of `Delivery.ack`, and any error from replicating the acks.
         """
-        self._require_running()
-        self._expire()
+        self._begin_request()
         now_ms, head = self._context.now_ms(), self._context.memory.state.position
         if not self.delivery.ack_range(tokens, now_ms):
             self.delivery.ack([read_lease(token) for token in tokens], now_ms, head)
@@ -441,20 +442,24 @@ class Dispatcher:
         self, leases: Sequence[Lease], action: NackAction, delay_ms: int | None, reason: str
     ) -> int:
         """Retry, park or skip leased events."""
-        self._require_running()
-        self._expire()
+        self._begin_request()
         now_ms, head = self._context.now_ms(), self._context.memory.state.position
         self.delivery.nack(leases, action, now_ms, head, delay_ms=delay_ms, reason=reason)
         return await self._settle()
 
-    def extend(self, leases: Sequence[Lease]) -> int:
-        """Extend leases. Raises the errors of Delivery.extend."""
-        self._require_running()
-        self._expire()
-        self.delivery.extend(leases, self._context.now_ms(), self._context.memory.state.position)
+    async def extend(self, leases: Sequence[Lease]) -> int:
+        """Extend leases, and tell the nodes that could become the leader. Raises the errors of `Delivery.extend`."""
+        self._begin_request()
+        context, delivery = self._context, self.delivery
+        delivery.extend(leases, context.now_ms(), context.memory.state.position)
         self._wake()  # the lease is no longer overdue, so its consumer may receive events again
         self._set_timer()
-        return self.delivery.checkpoint
+        checkpoint, leadership = delivery.checkpoint, context.leadership
+        positions = [lease.position for lease in leases if not delivery.is_settled(lease.position)]
+        if positions and leadership.has_others and leadership.feature_level >= EXTENSIONS_SHARED:
+            command = ExtendLeases(context.name, self._name, delivery.life, positions)
+            await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(positions))
+        return checkpoint
 
     def give_back(self, leases: Sequence[Lease]) -> None:
         """Release the leases of events that did not reach their consumer."""
@@ -464,16 +469,30 @@ class Dispatcher:
 
     async def ack_through(self, position: int) -> int:
         """Acknowledge all delivered events up to a position."""
-        self._require_running()
-        self._expire()
+        self._begin_request()
         self.delivery.ack_through(position)
         return await self._settle()
 
-    async def ack_items(self, items: Sequence[Item]) -> int:
-        """Acknowledge delivered events."""
-        self._require_running()
-        self._expire()
-        self.delivery.ack_items(items)
+    async def ack_events(
+        self, events: set[tuple[str, int]], positions: Mapping[tuple[str, int], int]
+    ) -> int | set[tuple[str, int]]:
+        """Acknowledge events given as (stream id, version), and return the checkpoint. Raises LeaseExpired.
+
+        `positions` must have the position of each event that is not awaiting an ack. Otherwise nothing changes, and the
+        events whose positions are missing are returned.
+        """
+        items = self.delivery.find(events)
+        others = events - items.keys()
+        if missing := others - positions.keys():
+            return missing
+        for stream_id, version in others:
+            # The event is not awaiting an ack. That is an error, unless the subscription has already finished with it.
+            if not self.delivery.is_settled(positions[stream_id, version]):
+                raise LeaseExpired(
+                    f"event {version} of {stream_id!r} is not currently delivered to any consumer; nothing was settled"
+                )
+        self._begin_request()
+        self.delivery.ack_items(list(items.values()))
         return await self._settle()
 
     async def skip_parked(self, after: int, through: int) -> int:

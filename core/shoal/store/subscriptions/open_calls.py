@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+
+from shoal.base.futures import resolve
 
 
 class OpenCall:
@@ -22,8 +23,8 @@ class OpenCall:
 
     def wake(self) -> None:
         """Wake this pull or push call if it is waiting for events."""
-        if self.woken is not None and not self.woken.done():
-            self.woken.set_result(None)
+        if self.woken is not None:
+            resolve(self.woken, None)
 
 
 class OpenCalls:
@@ -60,9 +61,3 @@ class OpenCalls:
         finally:
             call.woken = None
         return True
-
-    def wake(self, is_eligible: Callable[[str], bool]) -> None:
-        """Wake the waiting calls of those consumers for which `is_eligible` is true."""
-        for call in self.waiting:
-            if is_eligible(call.consumer):
-                call.wake()

@@ -19,7 +19,6 @@ from shoal.model.machine.commands import CreateSubscription, DeleteSubscription,
 from shoal.model.machine.subscriptions import (
     OUTPUT_OPTIONS,
     OUTPUT_PREFIX,
-    SubscriptionChange,
     SubscriptionChanged,
     SubscriptionState,
     output_of,
@@ -152,9 +151,9 @@ class OutputProgress:
             del self._feeds[feed]
             feed.close()
 
-    def changed(self, change: SubscriptionChange) -> None:
+    def changed(self, change: SubscriptionChanged) -> None:
         """Wake an output whose parked events are to be replayed."""
-        if isinstance(change, SubscriptionChanged) and change.replay:
+        if change.replay:
             for feed, subscription in self._feeds.items():
                 if subscription == change.state.name:
                     feed.replay()

@@ -12,7 +12,6 @@ from typing import Any
 from shoal import telemetry
 from shoal.errors import (
     InvalidRequest,
-    LeaseExpired,
     NoLeader,
     NotFound,
     ShoalError,
@@ -28,12 +27,11 @@ from shoal.model.machine.commands import (
     CreateSubscription,
     Definition,
     DeleteSubscription,
-    ExtendLeases,
     ReplayParked,
     ResetSubscription,
     SubscriptionCommand,
 )
-from shoal.model.machine.feature_levels import EXTENSIONS_SHARED, SELECTORS_EXACT
+from shoal.model.machine.feature_levels import SELECTORS_EXACT
 from shoal.model.machine.subscriptions import (
     SubscriptionChange,
     SubscriptionDeleted,
@@ -176,7 +174,7 @@ class LocalSubscriptions(Subscriptions):
         subscriptions = context.memory.subscriptions
         if name in subscriptions:
             _refuse_output(subscriptions[name])
-        if name not in subscriptions and len(subscriptions) >= context.limits.subscriptions:
+        elif len(subscriptions) >= context.limits.subscriptions:
             raise InvalidRequest(
                 f"the store has {len(subscriptions)} subscriptions, and the limit is {context.limits.subscriptions}; "
                 "delete some first",
@@ -185,8 +183,8 @@ class LocalSubscriptions(Subscriptions):
         size = COMMAND_BYTES + len(definition.selector)
         command = CreateSubscription(context.name, name, definition, options, names)
         result = await self._submit(command, size)
-        if result.created and telemetry.enabled(telemetry.SUBSCRIPTION_CREATED):
-            made = result.state.subscription
+        made = result.state.subscription
+        if result.created:
             self._emit(
                 telemetry.SUBSCRIPTION_CREATED,
                 name,
@@ -194,7 +192,7 @@ class LocalSubscriptions(Subscriptions):
                 selector=made.selector,
                 subscription_name=name,
             )
-        return result.state.subscription, result.created
+        return made, result.created
 
     def _as_stored(self, name: str, definition: Definition) -> Definition:
         """Return the definition in the form in which it is stored.
@@ -396,19 +394,11 @@ class LocalSubscriptions(Subscriptions):
             # needs no such lookup.
             dispatcher = await self._dispatcher(name)
             self._require_same(name, created_us)
-            items = dispatcher.delivery.find(wanted)
-            unknown = wanted - items.keys() - positions.keys()
-            if not unknown:
-                break
-            for stream_id, version in unknown:
+            outcome = await dispatcher.ack_events(wanted, positions)
+            if isinstance(outcome, int):
+                return outcome
+            for stream_id, version in outcome:
                 positions[stream_id, version] = await self._position_of(stream_id, version)
-        for stream_id, version in wanted - items.keys():
-            # The event is not awaiting an ack. That is an error, unless the subscription has already finished with it.
-            if not dispatcher.delivery.is_settled(positions[stream_id, version]):
-                raise LeaseExpired(
-                    f"event {version} of {stream_id!r} is not currently delivered to any consumer; nothing was settled"
-                )
-        return await dispatcher.ack_items(list(items.values()))
 
     async def _position_of(self, stream_id: str, version: int) -> int:
         """Return the position of an event, or 0 if it was deleted and so needs no acknowledgement."""
@@ -441,14 +431,7 @@ class LocalSubscriptions(Subscriptions):
     async def extend(self, name: str, leases: Sequence[str]) -> int:
         _check_count(leases, "leases")
         given = [read_lease(token) for token in leases]
-        dispatcher = await self._dispatcher(name)
-        checkpoint = dispatcher.extend(given)
-        leadership, delivery = self._context.leadership, dispatcher.delivery
-        open_ = [lease.position for lease in given if not delivery.is_settled(lease.position)]
-        if open_ and leadership.has_others and leadership.feature_level >= EXTENSIONS_SHARED:
-            command = ExtendLeases(self._context.name, name, delivery.life, open_)
-            await self._submit(command, COMMAND_BYTES + POSITION_BYTES * len(open_))
-        return checkpoint
+        return await (await self._dispatcher(name)).extend(given)
 
     async def give_back(self, name: str, leases: Sequence[str]) -> None:
         """Release the leases of events that could not be sent to their consumer. This does not count as a failure."""
@@ -668,16 +651,13 @@ class LocalSubscriptions(Subscriptions):
         for name, state in self._context.memory.subscriptions.items():
             if output_of(state):
                 continue
-            dispatcher = self._dispatchers.get(name)
+            in_flight = self._dispatchers[name].delivery.in_flight if name in self._dispatchers else 0
             delivered, redeliveries = self._delivered(name)
             label = f"{self._context.name}:{name}"
             lag = self._lag(state)
             lag.count_newest()
             yield f"subscription_lag:{label}", lag.events
-            yield (
-                f"subscription_in_flight:{label}",
-                0 if dispatcher is None else dispatcher.delivery.in_flight,
-            )
+            yield f"subscription_in_flight:{label}", in_flight
             yield f"subscription_parked:{label}", parked.get(name, 0)
             yield f"subscription_delivered_total:{label}", delivered
             yield f"subscription_redeliveries_total:{label}", redeliveries

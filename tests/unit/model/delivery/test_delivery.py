@@ -58,7 +58,7 @@ def test_the_checkpoint_advances_only_over_contiguous_settled_events() -> None:
 
 def test_the_checkpoint_skips_positions_that_do_not_match() -> None:
     bench = Bench("a")
-    bench.delivery.advance(7)
+    bench.delivery.offer((), 7)
     bench.lease()
     assert bench.delivery.reached == 0
     bench.ack(1)

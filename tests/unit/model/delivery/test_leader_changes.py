@@ -62,7 +62,7 @@ def test_an_event_acked_before_it_is_read_is_not_delivered() -> None:
 def test_an_early_ack_of_a_position_that_does_not_match_is_dropped() -> None:
     bench, token, _ = early()
     bench.delivery.ack([token], bench.now_ms, HEAD)
-    bench.delivery.advance(3)
+    bench.delivery.offer((), 3)
     bench.settle()
     assert bench.delivery.unreplicated == 0
 
