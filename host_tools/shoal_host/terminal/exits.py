@@ -136,10 +136,11 @@ def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
 
 def refuse_system(error: OSError, *, as_json: bool) -> int:
     """Like `refuse`, for an error of the operating system."""
+    detail = "; ".join((str(error), *getattr(error, "__notes__", ())))
     if as_json:
-        _print_document("system-error", str(error), {})
+        _print_document("system-error", detail, {})
     else:
-        click.echo(f"shoal: {one_line(str(error))}", err=True)
+        click.echo(f"shoal: {one_line(detail)}", err=True)
     return ERROR
 
 

@@ -119,7 +119,7 @@ class LineAppends:
         """Append the batches in order.
 
         The input is read on the calling thread between appends, so that Ctrl-C can interrupt a blocked read. Raises
-        Interrupted or ShoalError, with a note on how many events were appended.
+        Interrupted, ShoalError or OSError, with a note on how many events were appended.
         """
         connection = AsyncExitStack()
         with asyncio.Runner() as runner, LongWork("appending") as work:
@@ -134,6 +134,9 @@ class LineAppends:
                 raise ended from None
             except ShoalError as error:
                 self._explain(error)
+                raise
+            except OSError as error:  # the input cannot be read, as when a device is unplugged
+                error.add_note(self._before())
                 raise
             finally:
                 if self._row_ids is not None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import io
 import json
 
 import pytest
@@ -69,3 +71,15 @@ def test_an_invalid_line_reports_how_many_events_were_appended() -> None:
     error = json.loads(result.stderr)["error"]
     assert (result.exit_code, error["appended"]) == (2, 0)
     assert error["detail"].startswith("line 4 is not acceptable as JSON")
+
+
+def test_input_that_fails_midway_says_how_many_events_were_appended() -> None:
+    class Unplugged(io.BytesIO):
+        def read1(self, size: int | None = -1) -> bytes:
+            if data := super().read1(size):
+                return data
+            raise OSError(errno.EIO, "Input/output error")
+
+    result = run("append", "bed", "measured", "-", stdin=Unplugged(b"1\n2\n"))
+    assert result.exit_code == 1
+    assert result.stderr == "shoal: [Errno 5] Input/output error; 2 events were appended before this\n"
