@@ -14,10 +14,9 @@ from typing import Literal
 import msgspec
 
 from shoal.errors import Outcome
-from shoal.types import ANY_VERSION
+from shoal.types import ANY_VERSION, Consistency
 
 Kind = Literal["append", "read", "read_all", "delete", "subscribe", "pull", "ack"]
-Consistency = Literal["local", "leader", "linearizable"]
 
 DRAIN = "drain"
 """The name of the client that drains the subscription after all faults are healed."""

@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -46,10 +46,6 @@ class Adopted:
     digest: str
     moved_to: str
 
-    def fields(self) -> dict[str, Any]:
-        """The fields that --json prints."""
-        return asdict(self)
-
 
 async def adopt(data_dir: Path, target: Target) -> Adopted:
     """Copy all stores of a stopped node to the cluster, verify the copy, and move the directory aside.
@@ -60,7 +56,6 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
     await asyncio.to_thread(require_board, data_dir)
     # Open in cluster mode, so that a former member's data is read unchanged and the node does not make itself leader.
     config = Config(data_dir=data_dir, mode="cluster", telemetry_handlers=(), stores=(StoreConfig("main"),))
-    counted = [0, 0, 0]
     digest = hashlib.sha256()
     async with AsyncExitStack() as stack:
         node = await stack.enter_async_context(await Node.open(config))
@@ -74,11 +69,16 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
             moving.append(_StoreCopy(name, node.store(name), remote, work))
         _require_free([taken for each in moving for taken in await each.conflicts()])
         for each in moving:
-            for count, more in enumerate(await each.run(digest)):
-                counted[count] += more
+            await each.run(digest)
     moved_to = await asyncio.to_thread(_move_aside, data_dir)
-    streams, events, snapshots = counted
-    return Adopted(len(moving), streams, events, snapshots, digest.hexdigest(), str(moved_to))
+    return Adopted(
+        stores=len(moving),
+        streams=sum(each.streams for each in moving),
+        events=sum(each.events for each in moving),
+        snapshots=sum(each.snapshots for each in moving),
+        digest=digest.hexdigest(),
+        moved_to=str(moved_to),
+    )
 
 
 async def _require_no_member(node: Node, target: Target) -> None:
@@ -133,6 +133,7 @@ class _StoreCopy:
         self._remote = remote
         self._work = work
         self._takes_times = True
+        self.streams = self.events = self.snapshots = 0
 
     async def conflicts(self) -> list[str]:
         """Return the streams, as STORE/STREAM, whose local events conflict with the cluster's.
@@ -167,12 +168,11 @@ class _StoreCopy:
             (each.version, each.event_id) for each in there
         ]
 
-    async def run(self, digest: Any) -> tuple[int, int, int]:
-        """Copy the store, update `digest`, and return the numbers of streams, events and snapshots."""
-        streams = events = snapshots = 0
+    async def run(self, digest: Any) -> None:
+        """Copy and verify the store, update `digest`, and count the streams, events and snapshots."""
         async for stream in _streams(self._local):
             count = await self._copy(stream)
-            snapshots += await self._copy_snapshots(stream)
+            self.snapshots += await self._copy_snapshots(stream)
             ours = await self._digest(self._local, stream, count, "local")
             theirs = await self._digest(self._remote, stream, count, "leader")
             if ours != theirs:
@@ -182,9 +182,8 @@ class _StoreCopy:
                     DAMAGED,
                 )
             digest.update(ours)
-            streams += 1
-            events += count
-        return streams, events, snapshots
+            self.streams += 1
+            self.events += count
 
     async def _copy(self, stream: str) -> int:
         """Append the events that the cluster lacks, and return the total number of events in the local stream."""

@@ -11,11 +11,10 @@ from urllib.parse import quote
 
 import msgspec
 
-from shoal.client.http_request import HttpExchange, Outgoing, Reply, trusting
+from shoal.client.http_request import HttpExchange, Outgoing, Reply
 from shoal.client.members import all_tls, is_node_url, is_usable_url
 from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalError, Unavailable, Unreachable
-from shoal.security.tokens import check_sendable
-from shoal_host.admin.device_client import DeviceClient
+from shoal_host.admin.device_client import DeviceClient, open_exchange
 from shoal_host.arguments.options import Target
 
 RESPONSE_MS: Final = 3_000
@@ -82,7 +81,7 @@ class ClusterClient:
     async def ask_all(self) -> list[Asked]:
         """Query the given nodes, and then all other members that they report."""
         asked = list(await asyncio.gather(*(self._ask(url) for url in self.urls)))
-        known = {each.view["node_id"] for each in asked if each.view is not None}
+        known = {view["node_id"] for view in reported_views(asked)}
         others: dict[str, str] = {}
         for each in asked:
             for member in [] if each.view is None else each.view["members"]:
@@ -113,7 +112,7 @@ class ClusterClient:
             if error.outcome != "unknown":
                 raise
             for _ in range(TRIES):
-                found = [each.view for each in await self.ask_all() if each.view is not None]
+                found = reported_views(await self.ask_all())
                 leading = [view for view in found if view["role"] == "leader" and done(view)]
                 if leading:
                     return leading[0]
@@ -210,28 +209,28 @@ def _may_try_again(error: ShoalError, *, alone: bool) -> bool:
 @asynccontextmanager
 async def open_cluster(target: Target) -> AsyncIterator[ClusterClient]:
     """Open a client for the target's URLs. Raises ConfigError."""
-    if target.token:
-        check_sendable(target.token)
-    exchange = HttpExchange(target.token, None if target.ca_file is None else trusting(target.ca_file))
-    try:
+    async with open_exchange(target.token, target.ca_file) as exchange:
         yield ClusterClient(target, exchange)
-    finally:
-        await exchange.close()
 
 
 def with_cluster(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) -> T:
     """Open a client for the target's URLs and call `use` with it. Raises ShoalError."""
 
     async def run() -> T:
-        async with open_cluster(target) as boards:
-            return await use(boards)
+        async with open_cluster(target) as client:
+            return await use(client)
 
     return asyncio.run(run())
 
 
+def reported_views(asked: Sequence[Asked]) -> list[View]:
+    """Return the cluster status that each responding node reported."""
+    return [each.view for each in asked if each.view is not None]
+
+
 def views(asked: Sequence[Asked]) -> list[View]:
-    """Return the cluster status that each responding node reported. Raises the first error if no node responded."""
-    found = [each.view for each in asked if each.view is not None]
+    """Like `reported_views`, but raise the first error if no node responded."""
+    found = reported_views(asked)
     if not found:
         raise next(each.error for each in asked if each.error is not None)
     return found

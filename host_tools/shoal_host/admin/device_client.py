@@ -118,14 +118,21 @@ def _read(file: Path, start: int, size: int) -> bytes:
 
 
 @asynccontextmanager
-async def connect_device(url: str, token: str | None, ca_file: Path | None) -> AsyncIterator[DeviceClient]:
-    """Yield a client for the board at `url`, and close the client afterwards."""
+async def open_exchange(token: str | None, ca_file: Path | None) -> AsyncIterator[HttpExchange]:
+    """Yield an HTTP session that sends `token` and trusts `ca_file`. Raises ConfigError."""
     check_sendable(token or "")
     exchange = HttpExchange(token, None if ca_file is None else await asyncio.to_thread(trusting, ca_file))
     try:
-        yield DeviceClient(url, exchange)
+        yield exchange
     finally:
         await exchange.close()
+
+
+@asynccontextmanager
+async def connect_device(url: str, token: str | None, ca_file: Path | None) -> AsyncIterator[DeviceClient]:
+    """Yield a client for the board at `url`, and close the client afterwards."""
+    async with open_exchange(token, ca_file) as exchange:
+        yield DeviceClient(url, exchange)
 
 
 def with_device(target: Target, use: Callable[[DeviceClient], Awaitable[T]]) -> T:

@@ -7,11 +7,10 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from shoal.errors import Forbidden, ShoalError, Unauthorized
-from shoal_host.admin.cluster_client import Asked, View
+from shoal_host.admin.cluster_client import Asked, View, reported_views
 
 LAG_ENTRIES = 1_000
 """A member that lags by more entries than this is reported."""
-_TWO = 2
 _BOOTSTRAP_ADVICE = (
     "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
     "peer address of another node"
@@ -48,7 +47,7 @@ def on_jetstream(view: View) -> bool:
 
 def diagnose(asked: Sequence[Asked]) -> list[Finding]:
     """Return the findings for the responses of the queried nodes, the most severe first."""
-    found = [each.view for each in asked if each.view is not None]
+    found = reported_views(asked)
     if not found:
         return [Finding("error", str(each.error), _todo(each.error)) for each in asked]
     view = best_view(found)
@@ -83,7 +82,7 @@ def _clusters(found: Sequence[View]) -> Iterator[Finding]:
 
 def _leaders(found: Sequence[View]) -> Iterator[Finding]:
     leaders = sorted((v["term"], v["node_id"]) for v in found if v["role"] == "leader")
-    if len({node_id for _, node_id in leaders}) < _TWO or len({v["cluster_id"] for v in found}) > 1:
+    if len({node_id for _, node_id in leaders}) <= 1 or len({v["cluster_id"] for v in found}) > 1:
         return
     leaders_text = " and ".join(f"{node_id} leads in term {term}" for term, node_id in leaders)
     yield Finding(
@@ -133,7 +132,7 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
 
 
 def _down(view: View, asked: Sequence[Asked]) -> Iterator[Finding]:
-    responding = {each.view["node_id"]: each.view for each in asked if each.view is not None}
+    responding = {each["node_id"]: each for each in reported_views(asked)}
     for member in view["members"]:
         name = member["id"]
         if not member["alive"] and name not in responding:

@@ -46,10 +46,11 @@ class LabNode:
         session: aiohttp.ClientSession,
     ) -> None:
         self.place = place
-        self._disk = FaultFile(place.data_dir.with_name(f"{place.node_id}.faults.json"))
+        faults = place.data_dir.with_name(f"{place.node_id}.faults.json")
+        self._disk = FaultFile(faults)
         self.token: str | None = None
         self.may_stop_when_full = False
-        self._options = options
+        self._options = ["--faults", str(faults), *options]
         self._died = died
         self._session = session
         self._child: Child | None = None
@@ -251,11 +252,12 @@ class LabCluster:
         return await asyncio.gather(*(node.ask("/v1/info") for node in self.nodes))
 
     def _options(self, number: int) -> list[str]:
-        place = self._places[number]
-        faults = place.data_dir.with_name(f"{place.node_id}.faults.json")
-        own = ["--faults", str(faults), *self.network.node_options(number)]
         options = self.nats.node_options if self.nats else cluster_options
-        return [*own, "--", *shoald_options(place, self._places, options)]
+        return [
+            *self.network.node_options(number),
+            "--",
+            *shoald_options(self._places[number], self._places, options),
+        ]
 
 
 def _environ(environ: Mapping[str, str]) -> dict[str, str]:

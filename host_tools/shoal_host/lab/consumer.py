@@ -31,11 +31,6 @@ class Consumer:
         self._caller = caller
         self._subscribed = False
 
-    @property
-    def name(self) -> str:
-        """The name under which this consumer's operations are recorded."""
-        return self._caller.name
-
     async def run(self, stop: asyncio.Event) -> None:
         """Pull and acknowledge until `stop` is set."""
         while not stop.is_set():
@@ -55,13 +50,13 @@ class Consumer:
             subscribe.end("applied")
             self._subscribed = True
         pull = self._caller.begin("pull")
-        sent = {"count": _COUNT, "wait_ms": _WAIT_MS, "consumer": self.name}
+        sent = {"count": _COUNT, "wait_ms": _WAIT_MS, "consumer": self._caller.name}
         response = await _try_send(pull, "POST", f"{_PATH}/pull", sent)
         if response is None:
             return None
         events: list[dict[str, Any]] = response["events"]
         pull.end("applied", events=tuple(map(placed_event, events)))
-        if events and (self.name == DRAIN or self._caller.rng.random() < 0.9):
+        if events and (self._caller.name == DRAIN or self._caller.rng.random() < 0.9):
             await self._ack(events)
         return events
 

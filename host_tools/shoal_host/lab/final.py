@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
-
-import msgspec
 
 from shoal.errors import Unavailable
 from shoal.testing.history import Placed
@@ -25,16 +22,10 @@ async def read_final(nodes: Sequence[LabNode]) -> tuple[list[Placed], list[str]]
     """Return the first node's events, and a message for each node whose events differ. Raises Unavailable."""
     found = await _converge(nodes)
     stores = await asyncio.gather(*(_events(node) for node in nodes))
-    digests = {node.node_id: digest(store) for node, store in zip(nodes, stores, strict=True)}
     for node, store in zip(nodes[1:], stores[1:], strict=True):
-        if digests[node.node_id] != digests[nodes[0].node_id]:
+        if store != stores[0]:
             found.append(_difference(nodes[0], stores[0], node, store))
     return stores[0], found
-
-
-def digest(events: Sequence[Placed]) -> str:
-    """Return a digest of `events`, including their versions and positions."""
-    return hashlib.sha256(msgspec.json.encode(events)).hexdigest()
 
 
 async def _converge(nodes: Sequence[LabNode]) -> list[str]:

@@ -48,9 +48,9 @@ class Namespaces:
         await remove_leftovers()
         bridge = f"shl{self._pid}b"
         try:
-            await ip("link", "add", bridge, "type", "bridge")
-            await ip("address", "add", f"{self._net}.1/24", "dev", bridge)
-            await ip("link", "set", bridge, "up")
+            await _run("ip", "link", "add", bridge, "type", "bridge")
+            await _run("ip", "address", "add", f"{self._net}.1/24", "dev", bridge)
+            await _run("ip", "link", "set", bridge, "up")
             for node in range(self._nodes):
                 await self._add(node, bridge)
         except BaseException:
@@ -63,7 +63,16 @@ class Namespaces:
     async def cut(self, source: int, target: int) -> None:
         self._cuts.add((source, target))
         await self._inside(
-            source, "neigh", "replace", self.host(target), "lladdr", _UNUSED_MAC, "nud", "permanent"
+            source,
+            "neigh",
+            "replace",
+            self.host(target),
+            "lladdr",
+            _UNUSED_MAC,
+            "nud",
+            "permanent",
+            "dev",
+            "eth0",
         )
 
     async def delay(self, node: int, delay_ms: int) -> None:
@@ -72,7 +81,7 @@ class Namespaces:
 
     async def heal(self) -> None:
         for source, target in self._cuts:
-            await self._inside(source, "neigh", "del", self.host(target))
+            await self._inside(source, "neigh", "del", self.host(target), "dev", "eth0")
         for node in self._delayed:
             await _netem("del", self._namespace(node), 0)
         self._cuts.clear()
@@ -82,15 +91,13 @@ class Namespaces:
         return f"shoal-lab-{self._pid}-{node}"
 
     async def _inside(self, node: int, *arguments: str) -> None:
-        if arguments[0] == "neigh":
-            arguments = (*arguments, "dev", "eth0")
-        await ip("-n", self._namespace(node), *arguments)
+        await _run("ip", "-n", self._namespace(node), *arguments)
 
     async def _add(self, node: int, bridge: str) -> None:
         namespace, link = self._namespace(node), f"shl{self._pid}n{node}"
-        await ip("netns", "add", namespace)
-        await ip("link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", namespace)
-        await ip("link", "set", link, "master", bridge, "up")
+        await _run("ip", "netns", "add", namespace)
+        await _run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", namespace)
+        await _run("ip", "link", "set", link, "master", bridge, "up")
         await self._inside(node, "address", "add", f"{self.host(node)}/24", "dev", "eth0")
         await self._inside(node, "link", "set", "eth0", "up")
         await self._inside(node, "link", "set", "lo", "up")
@@ -104,9 +111,9 @@ async def why_not(*, delays: bool) -> str:
         return "namespaces need iproute2 (Debian: apt install iproute2)"
     probe = f"shoal-lab-{os.getpid()}-0"
     try:
-        await ip("netns", "add", probe)
-        await ip("-n", probe, "link", "add", "br0", "type", "bridge")
-        await ip("-n", probe, "link", "add", "eth0", "type", "veth", "peer", "name", "eth1")
+        await _run("ip", "netns", "add", probe)
+        await _run("ip", "-n", probe, "link", "add", "br0", "type", "bridge")
+        await _run("ip", "-n", probe, "link", "add", "eth0", "type", "veth", "peer", "name", "eth1")
         if delays:
             await _netem("add", probe, 1)
     except Failure as error:
@@ -145,11 +152,6 @@ async def _names() -> Iterable[str]:
     _, links, _ = await _output("ip", "-o", "link", "show")
     first = [line.split()[0] for line in namespaces.splitlines() if line.split()]
     return [*first, *(match[1] for match in re.finditer(r"^\d+: ([^:@\s]+)", links, re.MULTILINE))]
-
-
-async def ip(*arguments: str) -> None:
-    """Run the `ip` command. Raises Failure."""
-    await _run("ip", *arguments)
 
 
 async def _netem(verb: str, namespace: str, delay_ms: int) -> None:

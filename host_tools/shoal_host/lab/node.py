@@ -13,7 +13,7 @@ import ctypes
 import os
 import signal
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -62,9 +62,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stderr.write(f"shoald: {error}\n")
         return shoald.EXIT_USAGE
     dependencies = Dependencies(files=FaultyFiles(FaultFile(own.faults)))
-    loop_factory: Callable[[], asyncio.AbstractEventLoop] | None = None
-    if own.dial:
-        loop_factory = partial(DetouringLoop, dict(own.dial))
+    loop_factory = partial(DetouringLoop, dict(own.dial)) if own.dial else None
     return shoald.run(config, dependencies=dependencies, loop_factory=loop_factory)
 
 

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections import deque
 from contextlib import suppress
 from typing import Final
 
 _CHUNK: Final = 64 * 1024
 _WAITING_CHUNKS: Final = 64
 """The number of chunks that a connection buffers before it stops reading, like a socket buffer."""
+
+_Chunks = asyncio.Queue[tuple[float, bytes]]
+"""The data in transit, with the time at which each chunk is due. An empty chunk ends the stream."""
 
 
 class Direction:
@@ -91,53 +93,37 @@ class Proxy:
             return
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(_Forwarder(self._out, reader, far_writer).run())
-                group.create_task(_Forwarder(self._back, far_reader, writer).run())
+                for direction, source, sink in (
+                    (self._out, reader, far_writer),
+                    (self._back, far_reader, writer),
+                ):
+                    chunks: _Chunks = asyncio.Queue(_WAITING_CHUNKS)
+                    group.create_task(_read(direction, source, chunks))
+                    group.create_task(_write(direction, chunks, sink))
         except* OSError:
-            pass
+            pass  # one side has disconnected
         finally:
             far_writer.transport.abort()
 
 
-class _Forwarder:
-    """Forwards one direction of one connection, applying delays and cuts."""
+async def _read(direction: Direction, reader: asyncio.StreamReader, chunks: _Chunks) -> None:
+    """Queue the data of one direction of a connection, until the end of the stream."""
+    while True:
+        data = await reader.read(_CHUNK)
+        await chunks.put((time.monotonic() + direction.delay_s, data))
+        if not data:
+            return
 
-    def __init__(
-        self, direction: Direction, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        self._direction = direction
-        self._reader = reader
-        self._writer = writer
-        self._waiting: deque[tuple[float, bytes]] = deque()
-        self._changed = asyncio.Condition()
 
-    async def run(self) -> None:
-        """Forward data until the end of the stream. Raises OSError if either side disconnects."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._read())
-            group.create_task(self._write())
-
-    async def _read(self) -> None:
-        while True:
-            data = await self._reader.read(_CHUNK)
-            async with self._changed:
-                self._waiting.append((time.monotonic() + self._direction.delay_s, data))
-                self._changed.notify_all()
-                await self._changed.wait_for(lambda: len(self._waiting) < _WAITING_CHUNKS)
-            if not data:
-                return
-
-    async def _write(self) -> None:
-        while True:
-            async with self._changed:
-                await self._changed.wait_for(lambda: bool(self._waiting))
-                due_s, data = self._waiting.popleft()
-                self._changed.notify_all()
-            await asyncio.sleep(due_s - time.monotonic())
-            await self._direction.passable()
-            if not data:
-                with suppress(OSError):
-                    self._writer.write_eof()
-                return
-            self._writer.write(data)
-            await self._writer.drain()
+async def _write(direction: Direction, chunks: _Chunks, writer: asyncio.StreamWriter) -> None:
+    """Forward each chunk once its delay has passed and the direction is not cut."""
+    while True:
+        due_s, data = await chunks.get()
+        await asyncio.sleep(due_s - time.monotonic())
+        await direction.passable()
+        if not data:
+            with suppress(OSError):
+                writer.write_eof()
+            return
+        writer.write(data)
+        await writer.drain()

@@ -10,8 +10,8 @@ from typing import Any, Final
 import aiohttp
 
 from shoal.errors import ShoalError, StreamNotFound, WrongExpectedVersion
-from shoal.testing.history import DRAIN, Consistency, Placed, placed
-from shoal.types import ANY_VERSION, NO_STREAM
+from shoal.testing.history import DRAIN, Placed, placed
+from shoal.types import ANY_VERSION, NO_STREAM, Consistency
 from shoal_host.lab.calls import Caller, content_of, name_of, placed_event
 from shoal_host.lab.cluster import LabNode
 from shoal_host.lab.consumer import Consumer, drain
@@ -39,11 +39,6 @@ class Client:
         self._seen: dict[str, int] = {}
         self._head = 0
         self._in_doubt: tuple[str, list[dict[str, Any]], int] | None = None
-
-    @property
-    def name(self) -> str:
-        """The name under which this client's operations are recorded."""
-        return self._name
 
     async def run(self, stop: asyncio.Event) -> None:
         """Perform operations until `stop` is set."""
@@ -178,23 +173,19 @@ class Workload:
     async def __aenter__(self) -> Workload:
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         self._session = aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0))
-        for number in range(1, self._clients + 1):
-            self._begin(Client(self._caller(f"client-{number}")))
-        for number in range(1, self._consumers + 1):
-            self._begin(Consumer(self._caller(f"consumer-{number}")))
+        for role, worker, count in (
+            ("client", Client, self._clients),
+            ("consumer", Consumer, self._consumers),
+        ):
+            for number in range(1, count + 1):
+                caller = _caller(f"{role}-{number}", self._seed, self._nodes, self._recorder, self._session)
+                self._tasks.append(asyncio.create_task(worker(caller).run(self._stop), name=caller.name))
         return self
 
     async def __aexit__(self, *exc: object) -> None:
         self._stop.set()
         await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._session.close()
-
-    def _caller(self, name: str) -> Caller:
-        rng = random.Random(f"{self._seed} {name}")  # noqa: S311 - the same seed must give the same choices
-        return Caller(name, rng, self._nodes, self._recorder, self._session)
-
-    def _begin(self, client: Client | Consumer) -> None:
-        self._tasks.append(asyncio.create_task(client.run(self._stop), name=client.name))
 
     def check(self) -> None:
         """Re-raise the exception of any failed client.
@@ -209,5 +200,11 @@ class Workload:
 async def drain_all(seed: int, nodes: Sequence[LabNode], recorder: Recorder) -> None:
     """Consume the events that the subscription has not delivered yet. Raises Unavailable."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DRAIN_S)) as session:
-        rng = random.Random(f"{seed} {DRAIN}")  # noqa: S311 - the same seed must give the same choices
-        await drain(Caller(DRAIN, rng, nodes, recorder, session), DRAIN_S)
+        await drain(_caller(DRAIN, seed, nodes, recorder, session), DRAIN_S)
+
+
+def _caller(
+    name: str, seed: int, nodes: Sequence[LabNode], recorder: Recorder, session: aiohttp.ClientSession
+) -> Caller:
+    rng = random.Random(f"{seed} {name}")  # noqa: S311 - the same seed must give the same choices
+    return Caller(name, rng, nodes, recorder, session)

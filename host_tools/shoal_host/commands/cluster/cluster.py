@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -143,7 +144,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
         f"{adopt} was moved to {adopted.moved_to}; waiting for you to start {board} with an empty data directory"
     )
     view = with_cluster(target, lambda client: _add_when_discovered(client, board, body))
-    print_result(view | {"adopted": adopted.fields()}, f"{board} is added", as_json=as_json)
+    print_result(view | {"adopted": asdict(adopted)}, f"{board} is added", as_json=as_json)
 
 
 async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str, Any]) -> View:

@@ -9,13 +9,20 @@ import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from email.utils import parsedate_to_datetime
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 
 import click
 import msgspec
 
 from shoal.errors import ConfigError, NotFound, ShoalError
-from shoal_host.admin.cluster_client import Asked, ClusterClient, View, decode_response, open_cluster
+from shoal_host.admin.cluster_client import (
+    Asked,
+    ClusterClient,
+    View,
+    decode_response,
+    open_cluster,
+    reported_views,
+)
 from shoal_host.admin.diagnosis import diagnose
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, one_line
@@ -31,8 +38,14 @@ LISTEN_MORE_S: Final = 1.0
 """The discovery check listens for one beacon interval plus this many seconds."""
 _PROBE_S: Final = 3.0
 
-Row = tuple[str, str, str, str]
-"""The step, its result (ok, warning or FAILS), the observation and the recommended action."""
+
+class Check(NamedTuple):
+    """The result of one step, with the observation and the recommended action. The names are those of --json."""
+
+    step: str
+    result: Literal["ok", "warning", "FAILS"]
+    what: str
+    do: str = ""
 
 
 @click.command(
@@ -55,20 +68,19 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
     With --json it prints one document: {"ok", "steps": [{"step", "result", "what", "do"}]}.
     """
     rows = asyncio.run(_examine(config, target))
-    good = all(row[1] != "FAILS" for row in rows)
+    good = all(row.result != "FAILS" for row in rows)
     if as_json:
-        names = ("step", "result", "what", "do")
-        print_json({"ok": good, "steps": [dict(zip(names, row, strict=True)) for row in rows]})
+        print_json({"ok": good, "steps": [row._asdict() for row in rows]})
     else:
         print_table(("step", "result", "what", "to do"), rows)
-        warned = ", but see the warnings" if any(row[1] == "warning" for row in rows) else ""
+        warned = ", but see the warnings" if any(row.result == "warning" for row in rows) else ""
         click.echo(f"no step fails{warned}" if good else "start by fixing the first step that fails")
     if not good:
         sys.exit(ERROR)
 
 
-async def _examine(config: str | None, target: Target) -> list[Row]:
-    rows: list[Row] = []
+async def _examine(config: str | None, target: Target) -> list[Check]:
+    rows: list[Check] = []
     settings, identity = await asyncio.to_thread(_settings, config, rows)
     if settings is not None and settings.mode == "jetstream":
         rows += await _nats(settings)
@@ -79,7 +91,7 @@ async def _examine(config: str | None, target: Target) -> list[Row]:
         for other in asked:
             if other.url not in client.urls and other.view is not None:
                 rows += await _check_member(client, other.url)
-    found = [each.view for each in asked if each.view is not None]
+    found = reported_views(asked)
     if settings is not None and settings.mode == "cluster":
         rows += await _discovery(settings, found)
     if identity is not None:
@@ -90,7 +102,7 @@ async def _examine(config: str | None, target: Target) -> list[Row]:
 # -- this machine --------------------------------------------------------------------------------
 
 
-def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIdentity | None]:
+def _settings(path: str | None, rows: list[Check]) -> tuple[Config | None, TlsIdentity | None]:
     """Load the local node's configuration and keys, and add the results to `rows`. This call blocks.
 
     Return (None, None) if no cluster node is configured on this machine.
@@ -104,27 +116,27 @@ def _settings(path: str | None, rows: list[Row]) -> tuple[Config | None, TlsIden
     try:
         settings = read_config({"config": path}, os.environ)
     except ConfigError as error:
-        rows.append(("configuration", "FAILS", str(error), "correct that key"))
+        rows.append(Check("configuration", "FAILS", str(error), "correct that key"))
         return None, None
-    rows.append(("configuration", "ok", f"mode {settings.mode}, data in {settings.data_dir}", ""))
+    rows.append(Check("configuration", "ok", f"mode {settings.mode}, data in {settings.data_dir}"))
     if settings.mode != "cluster" or settings.tls_dir is None:
         return settings, None
     try:
         if {"multicast", "mdns"} & set(settings.discovery.methods):
             read_secret(settings.discovery)
-        rows.append(("secret", "ok", "discovery announcements can be signed", ""))
+        rows.append(Check("secret", "ok", "discovery announcements can be signed"))
     except ConfigError as error:
-        rows.append(("secret", "FAILS", str(error), "give all nodes of the cluster the same secret"))
+        rows.append(Check("secret", "FAILS", str(error), "give all nodes of the cluster the same secret"))
     try:
         identity = load_identity(settings.tls_dir)
     except ConfigError as error:
-        rows.append(("keys", "FAILS", str(error), "create keys for this node: shoal ca --help"))
+        rows.append(Check("keys", "FAILS", str(error), "create keys for this node: shoal ca --help"))
         return settings, None
-    rows.append(("keys", "ok", f"certificate of {identity.node_id} in {identity.cluster_id}", ""))
+    rows.append(Check("keys", "ok", f"certificate of {identity.node_id} in {identity.cluster_id}"))
     return settings, identity
 
 
-async def _nats(settings: Config) -> list[Row]:
+async def _nats(settings: Config) -> list[Check]:
     """Check NATS as a starting node does, but create nothing."""
     try:
         from shoal.jetstream.connection import connect
@@ -139,71 +151,78 @@ async def _nats(settings: Config) -> list[Row]:
             await connection.close()
     except NotFound as error:
         return [
-            ("NATS", "warning", str(error), "check cluster_id; the first node to start creates the stream")
+            Check(
+                "NATS", "warning", str(error), "check cluster_id; the first node to start creates the stream"
+            )
         ]
     except ShoalError as error:
         what, _, todo = str(error).partition(". ")
-        return [("NATS", "FAILS", what, todo or "correct that key")]
-    return _problems("NATS", {"problems": warnings}) or [("NATS", "ok", "servers and streams are safe", "")]
+        return [Check("NATS", "FAILS", what, todo or "correct that key")]
+    return _problems("NATS", {"problems": warnings}) or [Check("NATS", "ok", "servers and streams are safe")]
 
 
 # -- each node ----------------------------------------------------------------------------------
 
 
-async def _check_node(client: ClusterClient, url: str) -> list[Row]:
+async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     """Check a node's address, token, disk, clock, readiness and native libraries."""
     try:
         await client.get(url, "/livez")
-        rows: list[Row] = [(f"address {url}", "ok", "it responds", "")]
+        rows: list[Check] = [Check(f"address {url}", "ok", "it responds")]
     except ShoalError as error:
-        return [(f"address {url}", "FAILS", str(error), "check the port, and that shoald is running there")]
+        return [
+            Check(f"address {url}", "FAILS", str(error), "check the port, and that shoald is running there")
+        ]
     sent_s = time.time()
     try:
         reply = await client.get(url, "/v1/health")
     except ShoalError as error:
-        return [*rows, ("token", "FAILS", str(error), advice(error) or "see the log of that node")]
+        return [*rows, Check("token", "FAILS", str(error), advice(error) or "see the log of that node")]
     try:
         health = decode_response(reply.body, "disk", url)
     except ShoalError as error:
-        return [(f"address {url}", "FAILS", str(error), "check the host and the port")]
-    rows.append(("token", "ok", "it is accepted", ""))
+        return [Check(f"address {url}", "FAILS", str(error), "check the host and the port")]
+    rows.append(Check("token", "ok", "it is accepted"))
     rows.append(_disk(health))
     rows += event_times(health)
     if what_and_todo := health.get("conflict"):
         what, _, todo = what_and_todo.partition(". ")
-        rows.append(("identity", "FAILS", what, todo))
+        rows.append(Check("identity", "FAILS", what, todo))
     rows += _problems("health", health)
     rows += await _clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
         await client.get(url, "/readyz")
-        rows.append(("ready", "ok", "it accepts requests", ""))
+        rows.append(Check("ready", "ok", "it accepts requests"))
     except ShoalError as error:
-        rows.append(("ready", "FAILS", str(error), "follow the advice in that message"))
+        rows.append(Check("ready", "FAILS", str(error), "follow the advice in that message"))
     try:
         info = msgspec.json.decode((await client.get(url, "/v1/info")).body)
     except ShoalError as error:
-        return [*rows, ("acceleration", "warning", str(error), advice(error) or "see the log of that node")]
+        return [
+            *rows,
+            Check("acceleration", "warning", str(error), advice(error) or "see the log of that node"),
+        ]
     return [*rows, acceleration(info)]
 
 
-async def _check_member(client: ClusterClient, url: str) -> list[Row]:
+async def _check_member(client: ClusterClient, url: str) -> list[Check]:
     """Report the problems of a member that the user did not name, such as a leader whose archive is full."""
     step = f"health of {url}"
     try:
         return _problems(step, msgspec.json.decode((await client.get(url, "/v1/health")).body))
     except ShoalError as error:
-        return [(step, "warning", str(error), advice(error) or "see the log of that node")]
+        return [Check(step, "warning", str(error), advice(error) or "see the log of that node")]
 
 
-def _problems(step: str, health: dict[str, Any]) -> list[Row]:
+def _problems(step: str, health: dict[str, Any]) -> list[Check]:
     parts = (problem.partition(". ") for problem in health.get("problems", ()))
-    return [(step, "warning", what, todo) for what, _, todo in parts]
+    return [Check(step, "warning", what, todo) for what, _, todo in parts]
 
 
-def acceleration(info: dict[str, Any]) -> Row:
+def acceleration(info: dict[str, Any]) -> Check:
     """Say which modules of `shoal.accel` are native on a node. The pure versions are slower, but correct."""
     if "acceleration" not in info:
-        return ("acceleration", "ok", "this release does not report it", "")
+        return Check("acceleration", "ok", "this release does not report it")
     modules: dict[str, list[str]] = {}
     for module, implementation in info["acceleration"].items():
         modules.setdefault(implementation, []).append(module)
@@ -211,18 +230,18 @@ def acceleration(info: dict[str, Any]) -> Row:
         f"{implementation}: {', '.join(names)}" for implementation, names in sorted(modules.items())
     )
     todo = "for more speed, install the C extension and leave SHOAL_PURE unset: see docs/acceleration.md"
-    return ("acceleration", "ok", seen, todo if "python" in modules else "")
+    return Check("acceleration", "ok", seen, todo if "python" in modules else "")
 
 
-def _disk(health: dict[str, Any]) -> Row:
+def _disk(health: dict[str, Any]) -> Check:
     disk = health["disk"]
     seen = f"{disk['available_bytes'] / 2**20:,.0f} MiB of {disk['total_bytes'] / 2**20:,.0f} are free"
     if disk["level"] == "ok":
-        return ("disk", "ok", seen, "")
-    return ("disk", "warning", seen, "free some space: a full disk refuses appends; reads still work")
+        return Check("disk", "ok", seen)
+    return Check("disk", "warning", seen, "free some space: a full disk refuses appends; reads still work")
 
 
-def event_times(health: dict[str, Any]) -> Iterator[Row]:
+def event_times(health: dict[str, Any]) -> Iterator[Check]:
     """Warn if a node reports that its event timestamps disagree with its clock."""
     match health.get("clock"):
         case {"disagreement": "order-ahead"}:
@@ -230,14 +249,14 @@ def event_times(health: dict[str, Any]) -> Iterator[Row]:
                 "a clock was once ahead, so new events get future timestamps, which keep all events in order"
             )
             todo = "use `clock_time`, which says when an event happened; `shoal cluster time` can correct it"
-            yield ("events", "warning", seen, todo)
+            yield Check("events", "warning", seen, todo)
         case {"disagreement": "clock-not-believed"}:
             seen = "the node does not trust its clock, so it gives new events a different time than the clock shows"
             todo = "synchronise its clock (chrony, systemd-timesyncd), or run shoal cluster time --now"
-            yield ("events", "warning", seen, todo)
+            yield Check("events", "warning", seen, todo)
 
 
-async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Row]:
+async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Check]:
     """Compare the time that the node would give a new event with this machine's clock.
 
     If the node does not report that time, use `date`, the Date header of the node's HTTP response.
@@ -254,16 +273,16 @@ async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> l
     apart_s = there.timestamp() - here_s
     todo = "synchronise the clocks (NTP) or, without internet access, set the time: shoal cluster time --now"
     if abs(apart_s) > CLOCK_S:
-        return [("time", "warning", f"its time is {apart_s:+,.0f} s from this machine's time", todo)]
+        return [Check("time", "warning", f"its time is {apart_s:+,.0f} s from this machine's time", todo)]
     if apart_ms > CLOCK_S * 1000:
-        return [("time", "warning", f"the nodes' times are {apart_ms / 1000:,.0f} s apart", todo)]
-    return [("time", "ok", "it agrees with this machine's time", "")]
+        return [Check("time", "warning", f"the nodes' times are {apart_ms / 1000:,.0f} s apart", todo)]
+    return [Check("time", "ok", "it agrees with this machine's time")]
 
 
-# -- connections between nodes---------------------------------------------------------------------
+# -- connections between nodes --------------------------------------------------------------------
 
 
-async def _discovery(settings: Config, found: Sequence[View]) -> list[Row]:
+async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
     """Check whether the node's configured discovery methods find any peers."""
     from shoal.discovery.discovery import read_secret
     from shoal_host.commands.cluster.discover import listen
@@ -275,31 +294,19 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Row]:
             settings, secret, settings.discovery.interval_ms / 1000 + LISTEN_MORE_S
         )
     except (ShoalError, OSError) as error:
-        return [("discovery", "FAILS", str(error), "fix that, or specify nodes with --seed")]
+        return [Check("discovery", "FAILS", str(error), "fix that, or specify nodes with --seed")]
     discovered = len(peers) + len(addresses)
     if discovered:
-        return [("discovery", "ok", f"{discovered} found by {methods}", "")]
+        return [Check("discovery", "ok", f"{discovered} found by {methods}")]
     seeds = f"; seeds: {', '.join(settings.seeds)}" if settings.seeds else ""
+    what = f"no node is found by {methods}{seeds}"
     if settings.seeds or found:
-        return [
-            (
-                "discovery",
-                "warning",
-                f"no node is found by {methods}{seeds}",
-                "no action is needed if the seeds list the other nodes",
-            )
-        ]
-    return [
-        (
-            "discovery",
-            "FAILS",
-            f"no node is found by {methods}",
-            "use one secret, group and port on all nodes and let the switch pass multicast, or use --seed",
-        )
-    ]
+        return [Check("discovery", "warning", what, "no action is needed if the seeds list the other nodes")]
+    todo = "use one secret, group and port on all nodes and let the switch pass multicast, or use --seed"
+    return [Check("discovery", "FAILS", what, todo)]
 
 
-async def _peer_ports(identity: TlsIdentity, found: Sequence[View], seeds: Sequence[str]) -> list[Row]:
+async def _peer_ports(identity: TlsIdentity, found: Sequence[View], seeds: Sequence[str]) -> list[Check]:
     """Check that a TLS connection with this node's keys succeeds to the peer port of each member and seed."""
     ports = {
         (member["id"], address)
@@ -311,7 +318,7 @@ async def _peer_ports(identity: TlsIdentity, found: Sequence[View], seeds: Seque
     return list(await asyncio.gather(*(_probe(identity, *port) for port in sorted(ports))))
 
 
-async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
+async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
     import ssl
 
     from shoal.base.address import split_address
@@ -331,33 +338,35 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Row:
             await http_port_advice(address)
             or "the peer may belong to another cluster: give it a certificate of this cluster"
         )
-        return (step, "FAILS", f"no TLS: {error.reason}", todo)
+        return Check(step, "FAILS", f"no TLS: {error.reason}", todo)
     except CertificateError as error:
-        return (step, "FAILS", str(error), "give it a certificate of this cluster")
-    except (OSError, TimeoutError, ValueError) as error:
-        return (
+        return Check(step, "FAILS", str(error), "give it a certificate of this cluster")
+    except (OSError, ValueError) as error:
+        what = f"no connection: {str(error) or 'timed out'}"
+        # Only warn about a seed, because the cluster may not need it.
+        return Check(
             step,
-            "FAILS" if node_id else "warning",  # only warn about a seed: the cluster may not need it
-            f"no connection: {str(error) or 'timed out'}",
+            "FAILS" if node_id else "warning",
+            what,
             "check the power, shoald, the firewall and peer_listen",
         )
     if node_id and subject.node_id != node_id:
-        return (
-            step,
-            "FAILS",
-            f"{subject.node_id} responds at that address",
-            "check whether two nodes share an address, or have swapped names",
-        )
-    return (step, "ok", "its certificate belongs to this cluster", "")
+        todo = "check whether two nodes share an address, or have swapped names"
+        return Check(step, "FAILS", f"{subject.node_id} responds at that address", todo)
+    return Check(step, "ok", "its certificate belongs to this cluster")
 
 
-def _quorum(asked: Sequence[Asked]) -> Iterator[Row]:
+def _quorum(asked: Sequence[Asked]) -> Iterator[Check]:
     """The findings of `shoal cluster status`, as rows."""
     if all(each.view is None for each in asked):
         return
     findings = [finding for finding in diagnose(asked) if finding.level != "info"]
     for finding in findings:
-        result = "FAILS" if finding.level == "error" else "warning"
-        yield ("quorum", result, one_line(finding.what), one_line(finding.todo))
+        yield Check(
+            "quorum",
+            "FAILS" if finding.level == "error" else "warning",
+            one_line(finding.what),
+            one_line(finding.todo),
+        )
     if not findings:
-        yield ("quorum", "ok", "the cluster accepts writes", "")
+        yield Check("quorum", "ok", "the cluster accepts writes")

@@ -11,7 +11,7 @@ import pytest
 from shoal.testing.history import CONFLICT, History
 from shoal.testing.history_checks import check
 from shoal_host.lab.calls import content_of
-from shoal_host.lab.final import digest, read_final
+from shoal_host.lab.final import read_final
 from shoal_host.lab.proxy import Direction, Proxy
 from shoal_host.lab.recorder import OperationRecord
 from shoal_host.lab.workload import Workload
@@ -136,7 +136,6 @@ async def test_nodes_that_differ_are_reported_with_the_first_difference(tmp_path
         )
     assert [event.event_id for event in final] == ["a"]
     assert "n1 and n2 differ from event 1 on" in difference
-    assert digest(final) != digest([])
 
 
 def test_content_is_the_same_however_it_is_written() -> None:
