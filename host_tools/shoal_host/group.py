@@ -14,7 +14,14 @@ import click
 from shoal.errors import ShoalError
 from shoal.system.durable import allowing_shares
 from shoal_host.arguments.options import expect_json, wants_json
-from shoal_host.terminal.exits import CODES_HELP, INTERRUPTED, one_line, refuse, refuse_system, refuse_usage
+from shoal_host.terminal.exits import (
+    CODES_HELP,
+    INTERRUPTED,
+    one_line,
+    report_error,
+    report_system_error,
+    report_usage_error,
+)
 
 COMMANDS: Final = {
     "aggregate": "events.aggregate:aggregate",
@@ -176,20 +183,20 @@ def _handling_errors(ctx: click.Context) -> Iterator[None]:
     try:
         yield
     except ShoalError as error:
-        ctx.exit(refuse(error, as_json=wants_json(ctx)))
+        ctx.exit(report_error(error, as_json=wants_json(ctx)))
     except click.ClickException as error:
-        ctx.exit(refuse_usage(error, as_json=wants_json(ctx)))
+        ctx.exit(report_usage_error(error, as_json=wants_json(ctx)))
     except UnicodeError:
         wrong = [each for each in ctx.meta[_ARGUMENTS] if not _is_utf8(each)]
         if not wrong:
             raise
         advice = f"{one_line(wrong[0])} is not UTF-8: type it in a terminal that uses UTF-8"
-        ctx.exit(refuse_usage(click.UsageError(advice, ctx), as_json=wants_json(ctx)))
+        ctx.exit(report_usage_error(click.UsageError(advice, ctx), as_json=wants_json(ctx)))
     except BrokenPipeError:
         _discard_stdout()  # the reader of the pipe, such as `head`, has exited
         ctx.exit(0)
     except OSError as error:
-        ctx.exit(refuse_system(error, as_json=wants_json(ctx)))
+        ctx.exit(report_system_error(error, as_json=wants_json(ctx)))
     except (KeyboardInterrupt, click.Abort):
         ctx.exit(INTERRUPTED)
 

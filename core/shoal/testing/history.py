@@ -87,7 +87,7 @@ def placed(events: Sequence[Placed], first_version: int, position: int) -> tuple
     )
 
 
-class Sent:
+class AppendAttempts:
     """Summarises all attempts to append one event: the first attempt, and whether any was acknowledged."""
 
     def __init__(self, operations: Sequence[Operation]) -> None:
@@ -111,13 +111,13 @@ class History:
         return [operation for operation in self.operations if operation.kind == "append" and operation.events]
 
     @cached_property
-    def sent(self) -> dict[str, Sent]:
+    def sent(self) -> dict[str, AppendAttempts]:
         """What is known about each sent event, by event id."""
         found: defaultdict[str, list[Operation]] = defaultdict(list)
         for operation in self.appends:
             for event in operation.events:
                 found[event.event_id].append(operation)
-        return {event_id: Sent(operations) for event_id, operations in found.items()}
+        return {event_id: AppendAttempts(operations) for event_id, operations in found.items()}
 
     @cached_property
     def by_id(self) -> dict[str, Placed]:

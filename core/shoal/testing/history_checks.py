@@ -20,19 +20,19 @@ from typing import Final
 from shoal.testing.history import DRAIN, History, Operation, Placed
 from shoal.types import ANY_VERSION, NO_STREAM, STREAM_EXISTS
 
-_SHOWN: Final = 20
+_MAX_VIOLATIONS: Final = 20
 """The most violations that one checker reports. A single bug may cause thousands."""
 
 
 def check(history: History) -> list[str]:
-    """Run all checkers, and return at most `_SHOWN` violations from each."""
+    """Run all checkers, and return at most `_MAX_VIOLATIONS` violations from each."""
     found: list[str] = []
     checkers = (check_kept, check_unique, check_order, check_expected, check_reads, check_linearizable)
     for checker in (*checkers, check_deliveries):
         violations = checker(history)
-        found += violations[:_SHOWN]
-        if len(violations) > _SHOWN:
-            found.append(f"and {len(violations) - _SHOWN:,} more of this kind ({checker.__name__})")
+        found += violations[:_MAX_VIOLATIONS]
+        if len(violations) > _MAX_VIOLATIONS:
+            found.append(f"and {len(violations) - _MAX_VIOLATIONS:,} more of this kind ({checker.__name__})")
     return found
 
 
@@ -117,7 +117,7 @@ def check_expected(history: History) -> list[str]:
         if operation.expected_version == ANY_VERSION or operation.outcome == "not-applied":
             continue
         first = history.by_id.get(operation.events[0].event_id)
-        if first is None or operation is not _only(history, first.event_id):
+        if first is None or operation is not _only_sender(history, first.event_id):
             continue
         version, expected = first.version, operation.expected_version
         deleted = first.stream_id in history.deletes
@@ -142,13 +142,13 @@ def check_reads(history: History) -> list[str]:
                 while expected is not None and expected != event and history.may_be_deleted(expected):
                     expected = next(wanted, None)
                 if expected != event and not history.may_be_deleted(event):
-                    there = "nothing" if expected is None else _shown(expected)
-                    found.append(f"{operation} returned {_shown(event)} where the store has {there}")
+                    there = "nothing" if expected is None else _describe_event(expected)
+                    found.append(f"{operation} returned {_describe_event(event)} where the store has {there}")
                     break
             else:
                 rest = next(wanted, None)
                 if not operation.events and rest is not None and not history.may_be_deleted(rest):
-                    found.append(f"{operation} returned nothing where the store has {_shown(rest)}")
+                    found.append(f"{operation} returned nothing where the store has {_describe_event(rest)}")
     return found
 
 
@@ -189,12 +189,12 @@ def check_deliveries(history: History) -> list[str]:
                 found.append(f"{pull} delivered {event}, which the store does not have")
     drained = [pull for pull in pulls if pull.client == DRAIN]
     if drained:
-        found += _left_out(history, delivered)
-        found += _came_again(history, drained)
+        found += _undelivered(history, delivered)
+        found += _redelivered(history, drained)
     return found
 
 
-def _left_out(history: History, delivered: set[str]) -> list[str]:
+def _undelivered(history: History, delivered: set[str]) -> list[str]:
     return [
         f"event {event.event_id} at position {event.position} was never delivered"
         for event in history.final
@@ -202,7 +202,7 @@ def _left_out(history: History, delivered: set[str]) -> list[str]:
     ]
 
 
-def _came_again(history: History, drained: list[Operation]) -> list[str]:
+def _redelivered(history: History, drained: list[Operation]) -> list[str]:
     acks = [each for each in history.operations if each.kind == "ack" and each.applied]
     settled = {event.event_id: ack for ack in acks if ack.client != DRAIN for event in ack.events}
     return [
@@ -315,7 +315,7 @@ def _range(history: History, operation: Operation) -> Iterator[Placed]:
     return (store[n] for n in range(operation.after + 1, head + 1) if n in store)
 
 
-def _only(history: History, event_id: str) -> Operation | None:
+def _only_sender(history: History, event_id: str) -> Operation | None:
     """The operation that sent an event, or None if several did."""
     operations = history.sent[event_id].operations
     return operations[0] if len(operations) == 1 else None
@@ -334,7 +334,7 @@ def _senders(history: History, event_id: str) -> str:
     return "nobody" if sent is None else " and ".join(map(str, sent.operations))
 
 
-def _shown(event: Placed) -> str:
+def _describe_event(event: Placed) -> str:
     return f"event {event.event_id} ({event.stream_id}@{event.version}, position {event.position})"
 
 

@@ -32,7 +32,7 @@ from shoal_host.terminal.output import note
 from shoal_host.terminal.progress import LongWork
 
 PAGE: Final = 500
-TAKEN_SHOWN: Final = 10
+MAX_CONFLICTS_SHOWN: Final = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,21 +61,21 @@ async def adopt(data_dir: Path, target: Target) -> Adopted:
         node = await stack.enter_async_context(await Node.open(config))
         await _require_no_member(node, target)
         _warn_unconfirmed(node)
-        moving: list[_StoreCopy] = []
+        copies: list[_StoreCopy] = []
         work = stack.enter_context(LongWork("events copied to the cluster"))
         for name in sorted(name for name, store in node.stores.items() if store.head > 0):
             await _make_store(target, name)
             remote = await stack.enter_async_context(environment().connect(replace(target, store=name)))
-            moving.append(_StoreCopy(name, node.store(name), remote, work))
-        _require_free([taken for each in moving for taken in await each.conflicts()])
-        for each in moving:
+            copies.append(_StoreCopy(name, node.store(name), remote, work))
+        _require_no_conflicts([stream for each in copies for stream in await each.conflicts()])
+        for each in copies:
             await each.run(digest)
     moved_to = await asyncio.to_thread(_move_aside, data_dir)
     return Adopted(
-        stores=len(moving),
-        streams=sum(each.streams for each in moving),
-        events=sum(each.events for each in moving),
-        snapshots=sum(each.snapshots for each in moving),
+        stores=len(copies),
+        streams=sum(each.streams for each in copies),
+        events=sum(each.events for each in copies),
+        snapshots=sum(each.snapshots for each in copies),
         digest=digest.hexdigest(),
         moved_to=str(moved_to),
     )
@@ -112,15 +112,16 @@ def _warn_unconfirmed(node: Node) -> None:
         note(f"the journal ends with {unconfirmed} entries that no leader has confirmed: they are not copied")
 
 
-def _require_free(taken: Sequence[str]) -> None:
+def _require_no_conflicts(conflicts: Sequence[str]) -> None:
     """Raise AlreadyExists, naming the conflicting streams, if there are any."""
-    if taken:
-        named = ", ".join(taken[:TAKEN_SHOWN]) + (", ..." if len(taken) > TAKEN_SHOWN else "")
+    if conflicts:
+        more = ", ..." if len(conflicts) > MAX_CONFLICTS_SHOWN else ""
+        named = ", ".join(conflicts[:MAX_CONFLICTS_SHOWN]) + more
         raise AlreadyExists(
-            f"the cluster already has {len(taken)} streams with different events: {named}. Nothing was written. "
+            f"the cluster already has {len(conflicts)} streams with different events: {named}. Nothing was written. "
             "Delete them locally or in the cluster, or leave the directory as it is and inspect it with "
             "`shoal db`",
-            streams=list(taken),
+            streams=list(conflicts),
         )
 
 
@@ -132,7 +133,7 @@ class _StoreCopy:
         self._local = local
         self._remote = remote
         self._work = work
-        self._takes_times = True
+        self._supports_timestamps = True
         self.streams = self.events = self.snapshots = 0
 
     async def conflicts(self) -> list[str]:
@@ -140,7 +141,7 @@ class _StoreCopy:
 
         Raises InvalidRequest.
         """
-        taken = []
+        conflicts = []
         async for stream in _streams(self._local):
             first = await self._local.streams.read(stream, 0, 1, consistency="local")
             if not first or first[0].version != 0:
@@ -150,8 +151,8 @@ class _StoreCopy:
                     pointer="--adopt",
                 )
             if not await self._is_continuation(stream):
-                taken.append(f"{self._name}/{stream}")
-        return taken
+                conflicts.append(f"{self._name}/{stream}")
+        return conflicts
 
     async def _is_continuation(self, stream: str) -> bool:
         """Return whether one copy of `stream` is a prefix of the other, judged by the shorter copy's last event."""
@@ -197,8 +198,8 @@ class _StoreCopy:
 
     async def _append(self, stream: str, page: Sequence[Event]) -> None:
         """Append the events, with their original timestamps if the cluster's feature level supports that."""
-        events = [_new(event) for event in page]
-        if self._takes_times:
+        events = [_as_new_event(event) for event in page]
+        if self._supports_timestamps:
             timed = [
                 msgspec.structs.replace(new, occurred_at=event.clock_time)
                 for new, event in zip(events, page, strict=True)
@@ -208,7 +209,7 @@ class _StoreCopy:
             except InvalidRequest as error:
                 if not error.pointer.endswith("occurred_at"):
                     raise
-                self._takes_times = False
+                self._supports_timestamps = False
                 note(
                     "the cluster is at feature level 1, which cannot keep timestamps: the copies get the current time"
                 )
@@ -234,7 +235,7 @@ class _StoreCopy:
             for event in page:
                 if event.version >= count:
                     return digest.digest()
-                digest.update(msgspec.msgpack.encode(_kept(event)))
+                digest.update(msgspec.msgpack.encode(_preserved_fields(event)))
         return digest.digest()
 
 
@@ -261,7 +262,7 @@ async def _pages(
         after = page.next
 
 
-def _kept(event: Event) -> tuple[Any, ...]:
+def _preserved_fields(event: Event) -> tuple[Any, ...]:
     metadata = msgspec.json.encode(_metadata(event) or {}, order="deterministic")
     return (
         event.version,
@@ -279,7 +280,7 @@ def _metadata(of: Event | Snapshot) -> dict[str, Any] | None:
     return None if of.metadata_raw is None else exact_value(of.metadata_raw, of.metadata_type)
 
 
-def _new(event: Event) -> NewEvent:
+def _as_new_event(event: Event) -> NewEvent:
     """Convert a recorded event to a `NewEvent`, keeping its payload byte for byte."""
     return NewEvent(
         event.event_type,

@@ -16,7 +16,7 @@ from shoal_host.image.downloads import install_wheels
 from shoal_host.terminal.exits import USAGE, Failure
 
 _PACKAGES: Final = ".packages"
-_LEFT_OUT: Final = frozenset({".git", "__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache"})
+_EXCLUDED: Final = frozenset({".git", "__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache"})
 
 
 def require_program(directory: Path) -> None:
@@ -61,7 +61,7 @@ def pack(directory: Path, python: str, scratch: Path) -> Path:
 
 def _walk(directory: Path, top: Path) -> Iterator[Path]:
     for path in sorted(directory.iterdir()):
-        if path.name in _LEFT_OUT or (path / "pyvenv.cfg").exists() or (path / "conda-meta").exists():
+        if path.name in _EXCLUDED or (path / "pyvenv.cfg").exists() or (path / "conda-meta").exists():
             continue
         if not path.name.isprintable():
             raise Failure(f"the name of {path} is not printable UTF-8: rename it", USAGE)

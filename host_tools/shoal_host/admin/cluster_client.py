@@ -17,14 +17,14 @@ from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalEr
 from shoal_host.admin.device_client import DeviceClient, open_exchange
 from shoal_host.arguments.options import Target
 
-RESPONSE_MS: Final = 3_000
-CHANGE_MS: Final = 20_000
+RESPONSE_TIMEOUT_MS: Final = 3_000
+CHANGE_TIMEOUT_MS: Final = 20_000
 """The timeout for a membership change, which waits for a quorum and for a new node to be discovered."""
-CONNECT_MS: Final = 1_000
-SILENCE_MS: Final = 60_000
+CONNECT_TIMEOUT_MS: Final = 1_000
+IDLE_TIMEOUT_MS: Final = 60_000
 """A streamed response fails if no data arrives for this long."""
-AGAIN_S: Final = 0.5
-TRIES: Final = 20
+RETRY_DELAY_S: Final = 0.5
+MAX_ATTEMPTS: Final = 20
 
 View = dict[str, Any]
 T = TypeVar("T")
@@ -53,7 +53,7 @@ class ClusterClient:
 
     async def get(self, url: str, path: str) -> Reply:
         """Send a GET request to one node. Raises ShoalError."""
-        return await self._exchange.send(url, Outgoing("GET", path), RESPONSE_MS, CONNECT_MS)
+        return await self._exchange.send(url, Outgoing("GET", path), RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)
 
     async def view(self, url: str) -> View:
         """The cluster as one node sees it. Raises ShoalError."""
@@ -69,7 +69,7 @@ class ClusterClient:
         outgoing, headers = Outgoing("GET", path, params), {"Accept": "*/*"}
         async with AsyncExitStack() as stack:
             for url in self.urls:
-                stream = self._exchange.stream(url, outgoing, headers, CONNECT_MS, SILENCE_MS)
+                stream = self._exchange.stream(url, outgoing, headers, CONNECT_TIMEOUT_MS, IDLE_TIMEOUT_MS)
                 try:
                     response = await stack.enter_async_context(stream)
                     break
@@ -80,24 +80,24 @@ class ClusterClient:
 
     async def ask_all(self) -> list[Asked]:
         """Query the given nodes, and then all other members that they report."""
-        asked = list(await asyncio.gather(*(self._ask(url) for url in self.urls)))
-        known = {view["node_id"] for view in reported_views(asked)}
+        responses = list(await asyncio.gather(*(self._query(url) for url in self.urls)))
+        known = {view["node_id"] for view in reported_views(responses)}
         others: dict[str, str] = {}
-        for each in asked:
+        for each in responses:
             for member in [] if each.view is None else each.view["members"]:
                 url = member["url"].rstrip("/")
                 new = member["id"] not in known and url not in self.urls
-                if new and is_usable_url(url, each.url) and self._as_safe(url):
+                if new and is_usable_url(url, each.url) and self._may_receive_token(url):
                     others.setdefault(url, member["id"])
-        return asked + list(await asyncio.gather(*(self._ask(url) for url in others)))
+        return responses + list(await asyncio.gather(*(self._query(url) for url in others)))
 
-    async def _ask(self, url: str) -> Asked:
+    async def _query(self, url: str) -> Asked:
         try:
             return Asked(url, await self.view(url))
         except ShoalError as error:
             return Asked(url, error=error)
 
-    def _as_safe(self, url: str) -> bool:
+    def _may_receive_token(self, url: str) -> bool:
         """Return whether the token may be sent to `url`. If all configured URLs use HTTPS, `url` must too."""
         return not self._tls or url.startswith("https:")
 
@@ -111,12 +111,12 @@ class ClusterClient:
         except Unavailable as error:
             if error.outcome != "unknown":
                 raise
-            for _ in range(TRIES):
+            for _ in range(MAX_ATTEMPTS):
                 found = reported_views(await self.ask_all())
                 leading = [view for view in found if view["role"] == "leader" and done(view)]
                 if leading:
                     return leading[0]
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             raise
 
     async def feature_level(self) -> dict[str, Any]:
@@ -140,15 +140,15 @@ class ClusterClient:
         """Send a request to the leader through any node, retrying temporary refusals. Raises ShoalError."""
         urls = list(self.urls)
         last: ShoalError | None = None
-        for _ in range(TRIES):
+        for _ in range(MAX_ATTEMPTS):
             try:
-                return (await self._exchange.send(urls[0], outgoing, CHANGE_MS, CONNECT_MS)).body
+                return await self._send_change(urls[0], outgoing)
             except Unavailable as error:
-                if not _may_try_again(error, alone=len(urls) == 1):
+                if not _is_retryable(error, alone=len(urls) == 1):
                     raise
                 last = error
             urls = [*urls[1:], urls[0]]
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(RETRY_DELAY_S)
         assert last is not None  # noqa: S101 - all tries have failed
         raise last
 
@@ -175,8 +175,12 @@ class ClusterClient:
 
     async def post(self, url: str, what: str, body: dict[str, Any]) -> View:
         """Send a POST request to one node. Raises ShoalError."""
-        reply = await self._exchange.send(url, _post(f"/v1/cluster/{what}", body), CHANGE_MS, CONNECT_MS)
-        return decode_response(reply.body, "node_id", url)
+        return decode_response(
+            await self._send_change(url, _post(f"/v1/cluster/{what}", body)), "node_id", url
+        )
+
+    async def _send_change(self, url: str, outgoing: Outgoing) -> bytes:
+        return (await self._exchange.send(url, outgoing, CHANGE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)).body
 
 
 def decode_response(body: bytes, field: str, server: str = "the server at --url") -> dict[str, Any]:
@@ -196,7 +200,7 @@ def _corrections(store: str) -> str:
     return f"/v1/stores/{quote(store, safe='')}/corrections"
 
 
-def _may_try_again(error: ShoalError, *, alone: bool) -> bool:
+def _is_retryable(error: ShoalError, *, alone: bool) -> bool:
     """Return whether the request was not applied and may succeed on a retry.
 
     `alone` means that there is only one URL.
@@ -223,16 +227,16 @@ def with_cluster(target: Target, use: Callable[[ClusterClient], Awaitable[T]]) -
     return asyncio.run(run())
 
 
-def reported_views(asked: Sequence[Asked]) -> list[View]:
+def reported_views(responses: Sequence[Asked]) -> list[View]:
     """Return the cluster status that each responding node reported."""
-    return [each.view for each in asked if each.view is not None]
+    return [each.view for each in responses if each.view is not None]
 
 
-def views(asked: Sequence[Asked]) -> list[View]:
+def views(responses: Sequence[Asked]) -> list[View]:
     """Like `reported_views`, but raise the first error if no node responded."""
-    found = reported_views(asked)
+    found = reported_views(responses)
     if not found:
-        raise next(each.error for each in asked if each.error is not None)
+        raise next(each.error for each in responses if each.error is not None)
     return found
 
 

@@ -9,7 +9,7 @@ from typing import Any, Literal
 from shoal.errors import Forbidden, ShoalError, Unauthorized
 from shoal_host.admin.cluster_client import Asked, View, reported_views
 
-LAG_ENTRIES = 1_000
+MAX_LAG_ENTRIES = 1_000
 """A member that lags by more entries than this is reported."""
 _BOOTSTRAP_ADVICE = (
     "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
@@ -25,11 +25,11 @@ class Finding:
 
     level: Level
     what: str
-    todo: str
+    remedy: str
 
     def fields(self) -> dict[str, str]:
         """The fields that --json prints."""
-        return {"level": self.level, "what": self.what, "do": self.todo}
+        return {"level": self.level, "what": self.what, "do": self.remedy}
 
 
 def best_view(found: Sequence[View]) -> View:
@@ -45,18 +45,18 @@ def on_jetstream(view: View) -> bool:
     return view.get("mode") == "jetstream"
 
 
-def diagnose(asked: Sequence[Asked]) -> list[Finding]:
+def diagnose(responses: Sequence[Asked]) -> list[Finding]:
     """Return the findings for the responses of the queried nodes, the most severe first."""
-    found = reported_views(asked)
+    found = reported_views(responses)
     if not found:
-        return [Finding("error", str(each.error), _todo(each.error)) for each in asked]
+        return [Finding("error", str(each.error), _remedy(each.error)) for each in responses]
     view = best_view(found)
     findings = [
         *_clusters(found),
         *_conflicts(found),
         *_leaders(found),
         *_quorum(view, {each["node_id"] for each in found}),
-        *_down(view, asked),
+        *_down(view, responses),
         *(finding for each in found for finding in _of_node(each)),
         *_members(view),
         *(_non_members(view) if view["members"] else ()),
@@ -65,7 +65,7 @@ def diagnose(asked: Sequence[Asked]) -> list[Finding]:
     return sorted(findings, key=lambda finding: order.index(finding.level))
 
 
-def takes_writes(findings: Iterable[Finding]) -> bool:
+def accepts_writes(findings: Iterable[Finding]) -> bool:
     """Return True if no finding is an error. The cluster then accepts writes and has no split brain."""
     return all(finding.level != "error" for finding in findings)
 
@@ -97,9 +97,9 @@ def _leaders(found: Sequence[View]) -> Iterator[Finding]:
 def _conflicts(found: Sequence[View]) -> Iterator[Finding]:
     """Yield a finding for each node that reports an identity conflict. Nodes on old releases never report one."""
     for view in found:
-        what, _, todo = view.get("conflict", "").partition(". ")
+        what, _, remedy = view.get("conflict", "").partition(". ")
         if what:
-            yield Finding("warning" if view["members"] else "error", what, todo)
+            yield Finding("warning" if view["members"] else "error", what, remedy)
 
 
 def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
@@ -112,27 +112,31 @@ def _quorum(view: View, responding: Container[str]) -> Iterator[Finding]:
     elif quorum["margin"] < 0:
         missing = [m["id"] for m in voting if not m["alive"]]
         down, running = ", ".join(missing), ", ".join(name for name in missing if name in responding)
-        todo = view["status"] or f"start {down}; only if they are permanently lost, run shoal cluster recover"
+        remedy = (
+            view["status"] or f"start {down}; only if they are permanently lost, run shoal cluster recover"
+        )
         yield Finding(
             "error",
             f"no quorum: {quorum['alive']} of {len(voting)} voters are alive and {quorum['size']} are needed; nothing "
             f"can be written. Unreachable: {down}",
             f"check the network between the nodes, since these are still running: {running}"
             if running
-            else todo,
+            else remedy,
         )
     elif view["leader"] is None:
-        todo = view["status"] or "wait a second or two: an election is in progress"
-        yield Finding("error", "there is no leader", todo)
+        remedy = view["status"] or "wait a second or two: an election is in progress"
+        yield Finding("error", "there is no leader", remedy)
     elif quorum["margin"] == 0 and len(voting) > 1:
-        todo = "bring back the node that is down"
+        remedy = "bring back the node that is down"
         if all(m["alive"] for m in voting):
-            todo = "add a node: shoal cluster add NODE, with --role witness if it should never lead"
-        yield Finding("warning", "no node may fail now: after one more failure, nothing can be written", todo)
+            remedy = "add a node: shoal cluster add NODE, with --role witness if it should never lead"
+        yield Finding(
+            "warning", "no node may fail now: after one more failure, nothing can be written", remedy
+        )
 
 
-def _down(view: View, asked: Sequence[Asked]) -> Iterator[Finding]:
-    responding = {each["node_id"]: each for each in reported_views(asked)}
+def _down(view: View, responses: Sequence[Asked]) -> Iterator[Finding]:
+    responding = {each["node_id"]: each for each in reported_views(responses)}
     for member in view["members"]:
         name = member["id"]
         if not member["alive"] and name not in responding:
@@ -153,12 +157,12 @@ def _down(view: View, asked: Sequence[Asked]) -> Iterator[Finding]:
                 f"{name} reports: {status}" if status else f"check the network between them, at {where}",
             )
     down = {member["url"].rstrip("/") for member in view["members"] if not member["alive"]}
-    for each in asked:
+    for each in responses:
         if each.error is not None and each.url not in down:
-            yield Finding("warning", f"{each.url}: {each.error}", _todo(each.error))
+            yield Finding("warning", f"{each.url}: {each.error}", _remedy(each.error))
 
 
-def _todo(error: ShoalError | None) -> str:
+def _remedy(error: ShoalError | None) -> str:
     if isinstance(error, Unauthorized | Forbidden):
         return "pass a token with --token-file; a new token takes a moment to reach all nodes"
     return "check that shoald is running there and that this machine can reach it"
@@ -191,7 +195,7 @@ def _members(view: View) -> Iterator[Finding]:
                 f"wait: it votes when it has caught up. If it was added with --role learner, run shoal cluster promote "
                 f"{member['id']}",
             )
-        if (member["lag"] or 0) > LAG_ENTRIES and member["alive"]:
+        if (member["lag"] or 0) > MAX_LAG_ENTRIES and member["alive"]:
             yield Finding(
                 "warning",
                 f"{member['id']} is {member['lag']:,} entries behind",
@@ -224,10 +228,10 @@ def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
     own = {each["node_id"]: each for each in found}
     rows = []
     for member in view["members"]:
-        asked = own.get(member["id"])
+        responses = own.get(member["id"])
         alive = "yes" if member["alive"] else "no"
         lag = member["lag"]
-        if lag is None and asked is not None:
-            lag = max(0, view["commit_index"] - asked["applied_index"])
+        if lag is None and responses is not None:
+            lag = max(0, view["commit_index"] - responses["applied_index"])
         rows.append((member["id"], member["role"], member["url"], alive, lag))
     return rows

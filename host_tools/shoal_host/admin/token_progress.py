@@ -46,7 +46,7 @@ def other_nodes(data_dir: Path) -> str:
     return ", ".join(one_line(peer.node_id) for peer in load_peers(data_dir))
 
 
-def follow(
+def wait_for_all_nodes(
     data_dir: Path,
     token_id: str,
     *,
@@ -71,7 +71,7 @@ def follow(
             )
         return False
     until_s, reported = now_s() + patience_s, ""
-    while waiting := _waits_for(load_record(data_dir) or TokenRecord(), token_id, made=made):
+    while waiting := _pending_nodes(load_record(data_dir) or TokenRecord(), token_id, made=made):
         if waiting != reported:
             note(f"this node {what}; waiting for {waiting}")
             reported = waiting
@@ -88,7 +88,7 @@ def follow(
     return True
 
 
-def _waits_for(record: TokenRecord, token_id: str, *, made: bool) -> str:
+def _pending_nodes(record: TokenRecord, token_id: str, *, made: bool) -> str:
     """Describe the nodes that have yet to apply the token's creation or revocation. Return "" if there are none."""
     if token_id in record.unshared or (token_id in record.seen) is not made:
         return "a majority of the nodes to agree"

@@ -72,7 +72,7 @@ class Age(NamedTuple):
     warning: str | None
 
 
-class MinutesNoticed(click.ParamType[Age]):
+class WarnOfMinutes(click.ParamType[Age]):
     """A Click type for options that remove events. It wraps `inner`, and warns that `6m` is minutes, not months."""
 
     def __init__(self, inner: click.ParamType[int]) -> None:

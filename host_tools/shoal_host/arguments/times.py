@@ -30,7 +30,7 @@ _EXAMPLES: Final = (
 )
 
 
-class _Unclear(ValueError):
+class _AmbiguousTime(ValueError):
     """Raised for a local time that is repeated or skipped when the clocks change, as for daylight saving time."""
 
 
@@ -53,7 +53,7 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
             return parse_timestamp(now.astimezone(UTC) - timedelta(microseconds=ago_us), edge)
         if typed and (local := _LOCAL.fullmatch(typed)):
             return _of_local(local["day"], local["time"], edge, now.astimezone(zone).date(), zone)
-    except _Unclear:
+    except _AmbiguousTime:
         raise
     except (ValueError, OverflowError, InvalidRequest):
         pass  # the text has the form of a time but is invalid, which is reported below
@@ -70,16 +70,16 @@ def _of_local(day: str | None, clock: str | None, edge: Edge, today: date, zone:
     else:
         on = today if day in {None, "today"} else date.fromisoformat(str(day))
     at = (time.max if edge == "until" else time.min) if clock is None else time.fromisoformat(clock)
-    both = [_placed(datetime.combine(on, at.replace(fold=fold)), zone) for fold in (0, 1)]
+    both = [_to_utc(datetime.combine(on, at.replace(fold=fold)), zone) for fold in (0, 1)]
     if edge == "at" and clock is not None and both[0] != both[1]:
-        raise _Unclear(
+        raise _AmbiguousTime(
             f"{on} {clock} came twice or never, because the clocks changed: write it with its UTC offset, as in "
             f"{min(both).astimezone(zone).isoformat()}"
         )
     return parse_timestamp(max(both) if edge == "until" else min(both), edge)
 
 
-def _placed(local: datetime, zone: tzinfo | None) -> datetime:
+def _to_utc(local: datetime, zone: tzinfo | None) -> datetime:
     """Convert a local time to UTC.
 
     A local time that occurs twice gives two different UTC times, depending on `fold`.

@@ -1,1 +1,4 @@
-"""Reads events from JSON, CSV and TSV files, and exports them as CSV, for `shoal_host.commands.events`."""
+"""Reads events from JSON, CSV and TSV files, writes them as CSV and Parquet, and signs exported files.
+
+The readers accept the files of data loggers as they are. The lossless format is in `shoal.export_file`.
+"""

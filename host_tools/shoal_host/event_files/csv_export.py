@@ -24,9 +24,9 @@ COLUMNS: Final = 16_384
 """The maximum number of columns in a spreadsheet."""
 MEMORY_BYTES: Final = 16 * 1024 * 1024
 """The size above which rows are buffered in a temporary file instead of in memory."""
-TEXT_AT_ONCE: Final = 64 * 1024
+CHUNK_CHARACTERS: Final = 64 * 1024
 
-_PROTECTION: Final = re.compile(
+_FORMULA_ESCAPE: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))'(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^'(?=[\t\r])"""
 )
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
@@ -69,7 +69,7 @@ class EventTable:
         for row, _ in self.rows():
             advance(1)
             table.writerow([_cell(row.get(column)) for column in self.columns])
-            if text.tell() > TEXT_AT_ONCE:
+            if text.tell() > CHUNK_CHARACTERS:
                 write(text.getvalue())
                 text.seek(0)
                 text.truncate()
@@ -113,6 +113,6 @@ def as_text(value: object) -> str:
     return value if isinstance(value, str) else _encode(value).decode()
 
 
-def unprotected(cell: str) -> str:
+def unescape_formulas(cell: str) -> str:
     """Remove the apostrophes that the export has put before text that looks like a formula."""
-    return _PROTECTION.sub("", cell)
+    return _FORMULA_ESCAPE.sub("", cell)

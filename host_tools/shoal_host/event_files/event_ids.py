@@ -66,10 +66,10 @@ class RowIds:
         """Remove the temporary database."""
         self._db.close()
 
-    async def identified(self, streams: Streams, events: Sequence[NewEvent]) -> list[NewEvent]:
+    async def with_ids(self, streams: Streams, events: Sequence[NewEvent]) -> list[NewEvent]:
         """Return `events`, the next batch of rows from the file, with their event ids set."""
         times = [parse_timestamp(event.occurred_at, "occurred_at") for event in events]
-        await self._cover(streams, Span(min(times), max(times)))
+        await self._load_chained_ids(streams, Span(min(times), max(times)))
         return [
             msgspec.structs.replace(event, event_id=self._id(event, time_us))
             for event, time_us in zip(events, times, strict=True)
@@ -91,7 +91,7 @@ class RowIds:
         raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80  # a UUID of version 8, as in RFC 9562
         return str(UUID(bytes=bytes(raw)))
 
-    async def _cover(self, streams: Streams, span: Span) -> None:
+    async def _load_chained_ids(self, streams: Streams, span: Span) -> None:
         """Read the stored events in the time range `span`, and remember those whose ids came from `with_chained_ids`.
 
         Parts of the range that were read before are skipped.

@@ -57,7 +57,7 @@ class _PrintedPage(msgspec.Struct):
     next: Any = None
 
 
-class _Placed(msgspec.Struct):
+class _Positioned(msgspec.Struct):
     position: int = 0
 
 
@@ -111,7 +111,7 @@ def _printed_events(document: bytes, number: int, warn: Callable[[str], None]) -
     """Yield the events of a printed page, oldest first even if it was read backward."""
     try:
         page = msgspec.json.decode(document, type=_PrintedPage)
-        positions = [msgspec.json.decode(raw, type=_Placed).position for raw in page.events]
+        positions = [msgspec.json.decode(raw, type=_Positioned).position for raw in page.events]
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise InvalidRequest(
             f"line {number} is not what `shoal read --json` prints ({one_line(str(error))}): put each event on one line"
@@ -163,7 +163,7 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
             event = make(line, f"line {lines.number}")
         except InvalidRequest as error:
             if (lines.follows_zeros and not _is_json(line)) or (
-                of_file and began and not lines.has_end and _is_cut(line)
+                of_file and began and not lines.has_end and _is_truncated(line)
             ):
                 lines.warn(f"left out line {lines.number}, which is incomplete")
                 continue
@@ -176,7 +176,7 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
         yield Record(lines.number, event)
 
 
-def _is_cut(line: bytes) -> bool:
+def _is_truncated(line: bytes) -> bool:
     """Return whether `line` is a truncated JSON value."""
     text = line.decode(errors="ignore")  # the line may end in the middle of a character
     for rest in ("", "0"):  # appending "0" completes a number that was cut off, such as "1."

@@ -37,7 +37,7 @@ _UNIT: Final = re.compile(
 )
 
 
-class TableForm(NamedTuple):
+class TableOptions(NamedTuple):
     """The caller's options for parsing a table: the separator, and the columns with types, times or numbers."""
 
     separator: str | None = None
@@ -120,7 +120,7 @@ def fitted(cells: list[str], names: list[str]) -> list[str]:
     return (cells + [""] * len(names))[: len(names)]
 
 
-def places(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> list[int]:
+def find_columns(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> list[int]:
     """Return the indexes of the `names` that match `pattern`, ignoring case if none matches exactly."""
     for spelled in (str, str.casefold):
         matches = compile_wildcard(spelled(pattern)) if wildcards else spelled(pattern).__eq__
@@ -129,7 +129,7 @@ def places(pattern: str, names: Sequence[str], *, wildcards: bool = False) -> li
     return []
 
 
-def find_layout(lines: Lines, form: TableForm) -> Layout:
+def find_layout(lines: Lines, form: TableOptions) -> Layout:
     """Detect the table's layout by peeking at `lines`. Only a `sep=` line is consumed. Raises InvalidRequest."""
     if declared := _SEPARATOR_LINE.fullmatch(lines.beginning()):
         next(lines)
@@ -155,16 +155,16 @@ def find_layout(lines: Lines, form: TableForm) -> Layout:
     return Layout(header.at, header.separator, header.below[:units], next(iter(header.below[units:]), []))
 
 
-def _without_header(sample: list[str], form: TableForm) -> Layout:
+def _without_header(sample: list[str], form: TableOptions) -> Layout:
     """Guess the layout of a table that lacks the columns named in `form`.
 
     The error message can then list the columns that the table does have.
     """
-    header = _best(sample, TableForm(form.separator))
+    header = _best(sample, TableOptions(form.separator))
     return Layout(header.at, header.separator, [], []) if header else Layout(0, ",", [], [])
 
 
-def _best(sample: list[str], form: TableForm) -> _Header | None:
+def _best(sample: list[str], form: TableOptions) -> _Header | None:
     """Return the most likely header row in `sample`, or None if there is no candidate.
 
     Prefer the first candidate that is not a title and whose columns fit all rows below it. Otherwise choose the
@@ -199,7 +199,7 @@ def _could_be_data(row: list[str]) -> bool:
     return sum(map(bool, row)) > 1 and (row[0] == "#" or not row[0].startswith("#"))
 
 
-def _headers(sample: list[str], form: TableForm) -> Iterator[_Header]:
+def _headers(sample: list[str], form: TableOptions) -> Iterator[_Header]:
     """Yield each possible header: a row that has all columns named in `form`, and only title lines above it."""
     above: list[list[str]] = []  # the rows above the current line that could be data
     is_first, first_match = True, None
@@ -228,9 +228,9 @@ def _is_blank(line: str) -> bool:
     return not line.strip(',;" \t\n')
 
 
-def _has_columns(names: list[str], form: TableForm) -> bool:
-    return all(places(name, names) for name in form.own_columns) and all(
-        places(pattern, names, wildcards=True) for pattern in form.number_columns
+def _has_columns(names: list[str], form: TableOptions) -> bool:
+    return all(find_columns(name, names) for name in form.own_columns) and all(
+        find_columns(pattern, names, wildcards=True) for pattern in form.number_columns
     )
 
 
@@ -257,10 +257,10 @@ def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool)
             not _VALUE.match(row[0]) and any(map(_VALUE.match, row)) for row in as_wide
         )
     has_details = bool(re.search(r"[\d:]", "".join(above[0])))
-    return only_values or _unit_rows(header, TableForm()) > 0 or (after_gap and has_details)
+    return only_values or _unit_rows(header, TableOptions()) > 0 or (after_gap and has_details)
 
 
-def _separators(line: str, form: TableForm) -> list[str]:
+def _separators(line: str, form: TableOptions) -> list[str]:
     if form.separator:
         return [form.separator]
     bare = re.sub(r'"[^"]*"?', "", line)
@@ -272,7 +272,7 @@ def _rows(sample: list[str], separator: str) -> Iterator[list[str]]:
         yield from filter(any, map(cleaned, csv.reader(sample, delimiter=separator, skipinitialspace=True)))
 
 
-def _unit_rows(header: _Header, form: TableForm) -> int:
+def _unit_rows(header: _Header, form: TableOptions) -> int:
     """Return the number of rows directly below the header that contain units instead of data."""
     rows = header.below[: min(header.fitting, UNIT_ROWS + 1)]
     count = sum(1 for _ in takewhile(lambda row: _has_units(row, header, form), rows[:UNIT_ROWS]))
@@ -283,13 +283,13 @@ def _unit_rows(header: _Header, form: TableForm) -> int:
     return count if any(_VALUE.match(cell) for row in rows[count : count + 1] for cell in row) else 0
 
 
-def _has_units(row: list[str], header: _Header, form: TableForm) -> bool:
+def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
     names = header.names
     row = fitted(row, names)
-    times = [places(name, names)[0] for name in form.time_columns]
+    times = [find_columns(name, names)[0] for name in form.time_columns]
     if any(_VALUE.match(cell) for at, cell in enumerate(row) if at not in times):
         return False
-    numbers = {at for pattern in form.number_columns for at in places(pattern, names, wildcards=True)}
+    numbers = {at for pattern in form.number_columns for at in find_columns(pattern, names, wildcards=True)}
     if times:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]

@@ -13,7 +13,7 @@ from shoal.types import NewEvent
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.times import EPOCH
 
-HELD_ROWS: Final = 1_000_000
+MAX_BUFFERED_ROWS: Final = 1_000_000
 """The maximum number of rows that are buffered while waiting for the first row after the repeated hour."""
 
 
@@ -59,7 +59,7 @@ def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
             held = []
         if shift:
             held.append(row)
-            if len(held) > HELD_ROWS:
+            if len(held) > MAX_BUFFERED_ROWS:
                 _refuse(held)
             continue
         if before is None:

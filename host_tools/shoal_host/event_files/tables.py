@@ -21,8 +21,8 @@ from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
 from shoal.types import JSON, NewEvent, timestamp
 from shoal_host.event_files.cells import number_reader, shown
-from shoal_host.event_files.csv_export import OWN_COLUMNS, unprotected
-from shoal_host.event_files.layout import Layout, TableForm, cleaned, find_layout, fitted, places
+from shoal_host.event_files.csv_export import OWN_COLUMNS, unescape_formulas
+from shoal_host.event_files.layout import Layout, TableOptions, cleaned, find_columns, find_layout, fitted
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record
 from shoal_host.event_files.repeated_hour import TimedRow, resolved
@@ -56,7 +56,7 @@ class _BadCell(InvalidRequest):
 
 
 def read_table_events(
-    lines: Lines, form: TableForm, common: NewEvent, no_readings: Counter[str]
+    lines: Lines, form: TableOptions, common: NewEvent, no_readings: Counter[str]
 ) -> Iterator[Record]:
     """Yield an event for each row, with the type, tags and metadata of `common`. Raises InvalidRequest.
 
@@ -75,7 +75,7 @@ def read_table_events(
     if (
         tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS
     ):  # `shoal read` or `shoal export` wrote the table
-        header, rows = _unprotected(header), map(_unprotected, rows)
+        header, rows = _unescape_row(header), map(_unescape_row, rows)
     table = _Table(header, layout, form, common, no_readings)
     if len(table.times) > len(form.time_columns):
         lines.warn(f"times are read from the columns {table.named(table.times)} together")
@@ -90,15 +90,15 @@ def read_table_events(
         yield from (Record(row.line, row.event) for row in events)
         return
     for row in resolved(events, lines):
-        misread = None if row.misread is None else _dated(row.event, row.misread)
-        yield Record(row.line, _dated(row.event, row.when), misread=misread)
+        misread = None if row.misread is None else _with_timestamp(row.event, row.misread)
+        yield Record(row.line, _with_timestamp(row.event, row.when), misread=misread)
 
 
-def _unprotected(row: _Row) -> _Row:
-    return row._replace(cells=[*map(unprotected, row.cells)])
+def _unescape_row(row: _Row) -> _Row:
+    return row._replace(cells=[*map(unescape_formulas, row.cells)])
 
 
-def _dated(event: NewEvent, when: datetime) -> NewEvent:
+def _with_timestamp(event: NewEvent, when: datetime) -> NewEvent:
     time = timestamp((when - EPOCH) // timedelta(microseconds=1))
     return msgspec.structs.replace(event, metadata=_with_time(event.metadata, time), occurred_at=time)
 
@@ -192,17 +192,17 @@ class _Table:
     """Converts the rows of a table to events, according to the table's header and the caller's options."""
 
     def __init__(
-        self, header: _Row, layout: Layout, form: TableForm, common: NewEvent, no_readings: Counter[str]
+        self, header: _Row, layout: Layout, form: TableOptions, common: NewEvent, no_readings: Counter[str]
     ) -> None:
         if header.undecodable:
             raise InvalidRequest(header.undecodable)
         self._line, self.names = header.line, header.cells
         self._common = common
         self._no_readings = no_readings
-        self._type = None if form.type_column is None else self._places(form.type_column)[0]
+        self._type = None if form.type_column is None else self._find_columns(form.type_column)[0]
         self._form = form
         time_format = form.time_format and checked_format(form.time_format)
-        self.times = self._time_places(time_format, layout.first_row)
+        self.times = self._find_time_columns(time_format, layout.first_row)
         self._check_time_is_whole(time_format, layout.first_row)
         if self.times and OCCURRED_AT in _members(common.metadata):
             raise InvalidRequest(
@@ -213,11 +213,11 @@ class _Table:
         self._read_time = time_reader(time_format, form.time_zone, heading)
         self._read_number = number_reader(form.decimal, with_commas_between=layout.separator == ",")
         self._numbers = {
-            at for pattern in form.number_columns for at in self._places(pattern, wildcards=True)
+            at for pattern in form.number_columns for at in self._find_columns(pattern, wildcards=True)
         }
         self._data = [at for at in range(len(self.names)) if at != self._type and at not in self.times]
         # Name each field as the caller spelled its column, so that the letter case of the header does not matter.
-        spelled = {self._places(name)[0]: name for name in form.literal_names}
+        spelled = {self._find_columns(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
         self._keys = [_encode(name) + b":" for name in self._fields]
         twice = next((name for name, count in Counter(self.names).items() if name and count > 1), None)
@@ -302,9 +302,9 @@ class _Table:
                 column=1 if 0 in columns else max(columns) + 1,
             ) from error
 
-    def _time_places(self, time_format: str | None, first_row: list[str]) -> list[int]:
+    def _find_time_columns(self, time_format: str | None, first_row: list[str]) -> list[int]:
         """Return the indexes of the time columns, adding a date or time-of-day column that the caller omitted."""
-        named = list(dict.fromkeys(self._places(name)[0] for name in self._form.time_columns))
+        named = list(dict.fromkeys(self._find_columns(name)[0] for name in self._form.time_columns))
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
         dates = [at for at, cell in cells.items() if _DATE.fullmatch(cell)]
@@ -350,9 +350,9 @@ class _Table:
                 "rename it and move it away from the time columns"
             )
 
-    def _places(self, pattern: str, *, wildcards: bool = False) -> list[int]:
+    def _find_columns(self, pattern: str, *, wildcards: bool = False) -> list[int]:
         """Return the indexes of the columns that match `pattern`. Raises InvalidRequest if none match."""
-        found = places(pattern, self.names, wildcards=wildcards)
+        found = find_columns(pattern, self.names, wildcards=wildcards)
         if not found:
             there = ", ".join(map(shown, self.names))
             raise InvalidRequest(

@@ -277,7 +277,7 @@ def _zone_of_heading(named: re.Match[str], when: datetime, zone: tzinfo | None) 
     if named["region"]:
         return _zone_of_region(named["region"], when, zone)
     if not named["name"]:
-        return _agreed(named[0].strip(), [_offset(named)], when, zone)
+        return _choose_offset(named[0].strip(), [_offset(named)], when, zone)
     names = named["name"].upper().split("/")
     if len(names) == 1:
         return _zone_of_cell(named, when, zone)
@@ -285,17 +285,17 @@ def _zone_of_heading(named: re.Match[str], when: datetime, zone: tzinfo | None) 
     meanings = [timedelta(hours=hours) for name in names for hours in _HOURS[name]]
     if zone is not None and set(_offsets(when, zone)) <= set(meanings):
         return zone
-    return _agreed(named["name"], meanings, when, zone)
+    return _choose_offset(named["name"], meanings, when, zone)
 
 
 def _zone_of_region(name: str, when: datetime, zone: tzinfo | None) -> tzinfo:
     try:
         region = ZoneInfo(name)
     except (ValueError, OSError, ZoneInfoNotFoundError):
-        return zone or _agreed(name, [], when, None)
+        return zone or _choose_offset(name, [], when, None)
     if zone is None or _offsets(when, zone) == _offsets(when, region):
         return region
-    return _agreed(name, [_offsets(when, region)[0]], when, zone)
+    return _choose_offset(name, [_offsets(when, region)[0]], when, zone)
 
 
 def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> tzinfo:
@@ -308,10 +308,10 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
         folds = (when.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if offsets := {local.utcoffset() or timedelta() for local in folds if local.tzname() == name}:
             return timezone(offsets.pop()) if len(offsets) == 1 else zone
-    return _agreed(name, [timedelta(hours=hours) for hours in _HOURS.get(name, ())], when, zone)
+    return _choose_offset(name, [timedelta(hours=hours) for hours in _HOURS.get(name, ())], when, zone)
 
 
-def _agreed(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
+def _choose_offset(name: str, meanings: list[timedelta], when: datetime, zone: tzinfo | None) -> tzinfo:
     """Return the UTC offset that the zone abbreviation `name` stands for, chosen from `meanings`.
 
     If `zone` is given, the offset must be valid in that zone at `when`. Raises ValueError unless exactly one offset

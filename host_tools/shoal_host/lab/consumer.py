@@ -34,10 +34,10 @@ class Consumer:
     async def run(self, stop: asyncio.Event) -> None:
         """Pull and acknowledge until `stop` is set."""
         while not stop.is_set():
-            if not await self.take():
+            if not await self.pull_and_ack():
                 await asyncio.sleep(_PAUSE_AFTER_ERROR_S)
 
-    async def take(self) -> list[dict[str, Any]] | None:
+    async def pull_and_ack(self) -> list[dict[str, Any]] | None:
         """Pull one batch of events and return it, or return None if the pull failed.
 
         The batch is acknowledged, except that about one batch in ten is left unacknowledged to test redelivery. The
@@ -74,7 +74,7 @@ async def drain(caller: Caller, retry_s: float) -> None:
     """
     consumer = Consumer(caller)
     deadline_s = time.monotonic() + retry_s
-    while (events := await consumer.take()) != []:
+    while (events := await consumer.pull_and_ack()) != []:
         if events is not None:
             deadline_s = time.monotonic() + retry_s
         elif time.monotonic() >= deadline_s:

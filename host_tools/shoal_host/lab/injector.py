@@ -8,7 +8,7 @@ from collections.abc import Callable
 from shoal.config import DEFAULT_JETSTREAM_CLUSTER
 from shoal.testing.faulty_files import DiskFaults
 from shoal_host.lab.cluster import LabCluster
-from shoal_host.lab.schedule import OF_SERVERS, Fault
+from shoal_host.lab.schedule import NATS_KINDS, Fault
 from shoal_host.local.nats_servers import NatsServer, NatsServers
 
 
@@ -24,14 +24,14 @@ class Injector:
 
     async def begin(self, faults: tuple[Fault, ...]) -> list[str]:
         """Inject the faults, and return the ids of the affected nodes and servers. Raises Unavailable."""
-        taken = {fault.target for fault in faults if fault.kind not in OF_SERVERS}
+        taken = {fault.target for fault in faults if fault.kind not in NATS_KINDS}
         for fault in faults:
-            if self._cluster.nats is not None and fault.kind in OF_SERVERS:
+            if self._cluster.nats is not None and fault.kind in NATS_KINDS:
                 await self._begin_at_server(fault, self._cluster.nats)
                 continue
             target = fault.target
             if target is None:
-                target = await self._leading(taken)
+                target = await self._leader_or_free_node(taken)
             self._active.append((fault, target))
             await self._begin(fault, target)
         if faults[0].until_failover:
@@ -77,7 +77,7 @@ class Injector:
             else:
                 server.kill()
 
-    async def _leading(self, taken: set[int | None]) -> int:
+    async def _leader_or_free_node(self, taken: set[int | None]) -> int:
         leader = await self._cluster.leader()
         if leader is not None and leader not in taken:
             return leader

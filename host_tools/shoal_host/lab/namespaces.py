@@ -62,7 +62,7 @@ class Namespaces:
 
     async def cut(self, source: int, target: int) -> None:
         self._cuts.add((source, target))
-        await self._inside(
+        await self._ip_in_namespace(
             source,
             "neigh",
             "replace",
@@ -81,7 +81,7 @@ class Namespaces:
 
     async def heal(self) -> None:
         for source, target in self._cuts:
-            await self._inside(source, "neigh", "del", self.host(target), "dev", "eth0")
+            await self._ip_in_namespace(source, "neigh", "del", self.host(target), "dev", "eth0")
         for node in self._delayed:
             await _netem("del", self._namespace(node), 0)
         self._cuts.clear()
@@ -90,7 +90,7 @@ class Namespaces:
     def _namespace(self, node: int) -> str:
         return f"shoal-lab-{self._pid}-{node}"
 
-    async def _inside(self, node: int, *arguments: str) -> None:
+    async def _ip_in_namespace(self, node: int, *arguments: str) -> None:
         await _run("ip", "-n", self._namespace(node), *arguments)
 
     async def _add(self, node: int, bridge: str) -> None:
@@ -98,12 +98,12 @@ class Namespaces:
         await _run("ip", "netns", "add", namespace)
         await _run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", namespace)
         await _run("ip", "link", "set", link, "master", bridge, "up")
-        await self._inside(node, "address", "add", f"{self.host(node)}/24", "dev", "eth0")
-        await self._inside(node, "link", "set", "eth0", "up")
-        await self._inside(node, "link", "set", "lo", "up")
+        await self._ip_in_namespace(node, "address", "add", f"{self.host(node)}/24", "dev", "eth0")
+        await self._ip_in_namespace(node, "link", "set", "eth0", "up")
+        await self._ip_in_namespace(node, "link", "set", "lo", "up")
 
 
-async def why_not(*, delays: bool) -> str:
+async def why_unavailable(*, delays: bool) -> str:
     """Return why this process cannot create namespaces (or, with `delays`, delay packets), or "" if it can."""
     if os.geteuid() != 0:
         return "namespaces need root"

@@ -32,21 +32,21 @@ NAMESPACES: Final = Path("/run/netns")
 Address = tuple[str, int]
 
 
-class DetouringLoop(asyncio.SelectorEventLoop):
-    """An event loop that redirects outgoing connections according to the address map `detours`."""
+class RedirectingLoop(asyncio.SelectorEventLoop):
+    """An event loop that redirects outgoing connections according to the address map `redirects`."""
 
-    def __init__(self, detours: Mapping[Address, Address]) -> None:
+    def __init__(self, redirects: Mapping[Address, Address]) -> None:
         super().__init__()
-        self._detours = detours
+        self._redirects = redirects
 
     async def create_connection(
         self, protocol_factory: Any, host: Any = None, port: Any = None, **options: Any
     ) -> Any:
-        """Open a connection as asyncio does, but to the replacement address if `detours` has one."""
-        if (host, port) in self._detours:
+        """Open a connection as asyncio does, but to the replacement address if `redirects` has one."""
+        if (host, port) in self._redirects:
             if options.get("ssl") and options.get("server_hostname") is None:
                 options["server_hostname"] = host
-            host, port = self._detours[host, port]
+            host, port = self._redirects[host, port]
         return await super().create_connection(protocol_factory, host, port, **options)
 
 
@@ -62,11 +62,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stderr.write(f"shoald: {error}\n")
         return shoald.EXIT_USAGE
     dependencies = Dependencies(files=FaultyFiles(FaultFile(own.faults)))
-    loop_factory = partial(DetouringLoop, dict(own.dial)) if own.dial else None
+    loop_factory = partial(RedirectingLoop, dict(own.dial)) if own.dial else None
     return shoald.run(config, dependencies=dependencies, loop_factory=loop_factory)
 
 
-def detour(text: str) -> tuple[Address, Address]:
+def parse_redirect(text: str) -> tuple[Address, Address]:
     """Parse a redirection written as `HOST:PORT=HOST:PORT`. Raises ValueError."""
     original, _, replacement = text.partition("=")
     return split_address(original), split_address(replacement)
@@ -89,7 +89,7 @@ def _end_with_parent() -> None:
 def _parser() -> argparse.ArgumentParser:
     result = argparse.ArgumentParser(prog="shoal_host.lab.node", allow_abbrev=False)
     result.add_argument("--faults", type=Path, required=True)
-    result.add_argument("--dial", type=detour, action="append", default=[])
+    result.add_argument("--dial", type=parse_redirect, action="append", default=[])
     result.add_argument("--namespace")
     result.add_argument("shoald", nargs="*")
     return result

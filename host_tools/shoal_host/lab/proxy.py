@@ -37,7 +37,7 @@ class Direction:
         self.delay_s = 0.0
         self._open.set()
 
-    async def passable(self) -> None:
+    async def wait_until_open(self) -> None:
         """Wait until this direction is not cut."""
         await self._open.wait()
 
@@ -85,8 +85,8 @@ class Proxy:
             writer.transport.abort()
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await self._out.passable()  # simulate the SYN
-        await self._back.passable()  # simulate the SYN-ACK
+        await self._out.wait_until_open()  # simulate the SYN
+        await self._back.wait_until_open()  # simulate the SYN-ACK
         try:
             far_reader, far_writer = await asyncio.open_connection(*self._target, limit=_CHUNK)
         except OSError:
@@ -120,7 +120,7 @@ async def _write(direction: Direction, chunks: _Chunks, writer: asyncio.StreamWr
     while True:
         due_s, data = await chunks.get()
         await asyncio.sleep(due_s - time.monotonic())
-        await direction.passable()
+        await direction.wait_until_open()
         if not data:
             with suppress(OSError):
                 writer.write_eof()

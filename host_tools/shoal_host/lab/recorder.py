@@ -14,7 +14,7 @@ from shoal.errors import ConfigError
 from shoal.testing.history import Operation, Placed
 
 
-class Began(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
+class RunRecord(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
     """The parameters of the run."""
 
     seed: int
@@ -41,13 +41,13 @@ class FaultRecord(msgspec.Struct, frozen=True, tag_field="line", tag="fault"):
     over_us: int
 
 
-class Kept(msgspec.Struct, frozen=True, tag_field="line", tag="final"):
+class FinalEventRecord(msgspec.Struct, frozen=True, tag_field="line", tag="final"):
     """An event that was in the store at the end of the run."""
 
     event: Placed
 
 
-class Found(msgspec.Struct, frozen=True, tag_field="line", tag="found"):
+class ViolationRecord(msgspec.Struct, frozen=True, tag_field="line", tag="found"):
     """A problem observed during the run that the recorded operations do not reveal, such as a node crash.
 
     `fatal` means that the run could not continue, so the store's final contents are unknown.
@@ -57,7 +57,7 @@ class Found(msgspec.Struct, frozen=True, tag_field="line", tag="found"):
     fatal: bool = False
 
 
-Line = Began | OperationRecord | FaultRecord | Kept | Found
+Line = RunRecord | OperationRecord | FaultRecord | FinalEventRecord | ViolationRecord
 
 
 class Recorder:

@@ -12,12 +12,19 @@ import msgspec
 
 from shoal.testing.history import History, Operation
 from shoal.testing.history_checks import check
-from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, Line, OperationRecord
-from shoal_host.lab.schedule import NONE, OF_SERVERS
+from shoal_host.lab.recorder import (
+    FaultRecord,
+    FinalEventRecord,
+    Line,
+    OperationRecord,
+    RunRecord,
+    ViolationRecord,
+)
+from shoal_host.lab.schedule import NATS_KINDS, NONE
 
-QUORUM_FROM: Final = 3
+MIN_TOLERANT_NODES: Final = 3
 """The smallest cluster size that stays available while one node is faulty."""
-ELECTED_MS: Final = 10_000
+ELECTION_LIMIT_MS: Final = 10_000
 """The time in which the healthy nodes must elect a leader during a fault: twice the longest election timeout."""
 
 
@@ -59,18 +66,18 @@ class Report(msgspec.Struct, frozen=True):
 
 def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
     """Compute the statistics and run the checkers."""
-    began = next((line for line in lines if isinstance(line, Began)), Began(0, 0, 0, (), ""))
+    parameters = next((line for line in lines if isinstance(line, RunRecord)), RunRecord(0, 0, 0, (), ""))
     operations = [line.operation for line in lines if isinstance(line, OperationRecord)]
-    final = [line.event for line in lines if isinstance(line, Kept)]
-    rows = fault_rows(operations, [line for line in lines if isinstance(line, FaultRecord)], began)
-    found = [line.what for line in lines if isinstance(line, Found)]
-    if not any(isinstance(line, Found) and line.fatal for line in lines):
-        found += [*untested_faults(rows, began.nodes), *check(History(operations, final))]
+    final = [line.event for line in lines if isinstance(line, FinalEventRecord)]
+    rows = fault_rows(operations, [line for line in lines if isinstance(line, FaultRecord)], parameters)
+    found = [line.what for line in lines if isinstance(line, ViolationRecord)]
+    if not any(isinstance(line, ViolationRecord) and line.fatal for line in lines):
+        found += [*untested_faults(rows, parameters.nodes), *check(History(operations, final))]
     return Report(
-        seed=began.seed,
-        nodes=began.nodes,
-        seconds=began.seconds,
-        network=began.network,
+        seed=parameters.seed,
+        nodes=parameters.nodes,
+        seconds=parameters.seconds,
+        network=parameters.network,
         operations=len(operations),
         acked=sum(map(_acked, operations)),
         events=len(final),
@@ -83,13 +90,13 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
 
 
 def fault_rows(
-    operations: Sequence[Operation], faults: Sequence[FaultRecord], began: Began
+    operations: Sequence[Operation], faults: Sequence[FaultRecord], parameters: RunRecord
 ) -> list[FaultRow]:
     """Return one row for each planned kind of fault, and one row for the period before the first fault."""
     acks_us = sorted(operation.completed_us or 0 for operation in operations if _acked(operation))
     begun_us = sorted(operation.invoked_us for operation in operations)
     rows = []
-    for kind in (NONE, *began.faults):
+    for kind in (NONE, *parameters.faults):
         records = [record for record in faults if kind in record.kinds]
         rows.append(
             FaultRow(
@@ -126,9 +133,9 @@ def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
             found.append(
                 f"under {row.fault} there were {row.operations} operations and {row.acked} acknowledgements"
             )
-        elif row.fault in OF_SERVERS:
+        elif row.fault in NATS_KINDS:
             continue  # An election in NATS can outlast the fault, so the injector checks the failover instead.
-        elif row.acked_during == 0 and nodes >= QUORUM_FROM and row.stayed_ms > ELECTED_MS:
+        elif row.acked_during == 0 and nodes >= MIN_TOLERANT_NODES and row.stayed_ms > ELECTION_LIMIT_MS:
             found.append(f"during {row.fault} nothing was acknowledged, although a majority was healthy")
     return found
 

@@ -15,9 +15,9 @@ from shoal_host.lab.cluster import LabCluster
 from shoal_host.lab.final import read_final
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
-from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, Recorder
+from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, Recorder, RunRecord, ViolationRecord
 from shoal_host.lab.report import Report, evaluate
-from shoal_host.lab.schedule import NONE, Episode, Kind, plan
+from shoal_host.lab.schedule import NONE, Episode, Kind, make_schedule
 from shoal_host.lab.workload import Workload, drain_all
 from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
 from shoal_host.local.nats_servers import NatsServers
@@ -46,49 +46,49 @@ class Plan:
     jetstream: bool = False
 
 
-async def run(plan_: Plan, log: Callable[[str], None]) -> Report:
+async def run(plan: Plan, log: Callable[[str], None]) -> Report:
     """Run the plan and report progress to `log`. Raises ShoalError if the nodes or network cannot be set up."""
-    if plan_.jetstream and plan_.network == "namespaces":
+    if plan.jetstream and plan.network == "namespaces":
         raise ConfigError("--network", "--jetstream works only with --network proxies")
-    nats = NatsServers.for_nodes(plan_.data_dir) if plan_.jetstream else None
-    plan_ = await _without_unsupported_faults(plan_, log)
-    episodes = plan(plan_.seed, plan_.nodes, plan_.seconds, plan_.kinds)
-    require_empty(plan_.data_dir)
-    network, places = await _place(plan_, nats)
-    path = plan_.data_dir / HISTORY
+    nats = NatsServers.for_nodes(plan.data_dir) if plan.jetstream else None
+    plan = await _without_unsupported_faults(plan, log)
+    episodes = make_schedule(plan.seed, plan.nodes, plan.seconds, plan.kinds)
+    require_empty(plan.data_dir)
+    network, places = await _assign_addresses(plan, nats)
+    path = plan.data_dir / HISTORY
     with Recorder(path) as recorder:
-        recorder.add(Began(plan_.seed, plan_.nodes, plan_.seconds, plan_.kinds, network.name))
+        recorder.add(RunRecord(plan.seed, plan.nodes, plan.seconds, plan.kinds, network.name))
 
         def died(what: str) -> None:
             log(what)
-            recorder.add(Found(what))
+            recorder.add(ViolationRecord(what))
 
-        log(f"starting {plan_.nodes} node(s) on {network.name}, seed {plan_.seed}, in {plan_.data_dir}")
+        log(f"starting {plan.nodes} node(s) on {network.name}, seed {plan.seed}, in {plan.data_dir}")
         async with LabCluster(places, network, died, nats) as cluster:
             first_term = await cluster.term()
             elections = None
             try:
-                await _run_episodes(cluster, plan_, episodes, recorder, log)
+                await _run_episodes(cluster, plan, episodes, recorder, log)
                 elections = await cluster.term() - first_term
                 log("killing and restarting all nodes, then comparing their events")
                 await _restart_all(cluster)
-                await _record_final_state(cluster, plan_, recorder)
+                await _record_final_state(cluster, plan, recorder)
             except Unavailable as error:  # a node that fails to recover is reported as a violation
-                recorder.add(Found(f"the run could not continue: {error}", fatal=True))
+                recorder.add(ViolationRecord(f"the run could not continue: {error}", fatal=True))
     log(f"checking {len(recorder.lines):,} lines of history")
     return evaluate(recorder.lines, elections=elections, history=str(path))
 
 
 async def _run_episodes(
     cluster: LabCluster,
-    plan_: Plan,
+    plan: Plan,
     episodes: Sequence[Episode],
     recorder: Recorder,
     log: Callable[[str], None],
 ) -> None:
     """Run the fault episodes one after another under load. An episode that starts late is not shortened."""
     injector = Injector(cluster, lambda what: log(f"{recorder.now_us() / 1e6:6.1f} s  {what}"))
-    async with Workload(plan_.clients, plan_.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
+    async with Workload(plan.clients, plan.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
         begin_us = recorder.now_us()
         await asyncio.sleep(episodes[0].begin_s)
         recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
@@ -109,17 +109,17 @@ async def _run_episodes(
         workload.check()
 
 
-async def _record_final_state(cluster: LabCluster, plan_: Plan, recorder: Recorder) -> None:
+async def _record_final_state(cluster: LabCluster, plan: Plan, recorder: Recorder) -> None:
     """Read the store's final contents and drain its subscription."""
     final, differences = await read_final(cluster.nodes)
     try:
-        await drain_all(plan_.seed, cluster.nodes, recorder)
+        await drain_all(plan.seed, cluster.nodes, recorder)
     except Unavailable as error:  # the other checks are still valid
-        recorder.add(Found(str(error)))
+        recorder.add(ViolationRecord(str(error)))
     for what in differences:
-        recorder.add(Found(what))
+        recorder.add(ViolationRecord(what))
     for event in final:
-        recorder.add(Kept(event))
+        recorder.add(FinalEventRecord(event))
 
 
 async def _restart_all(cluster: LabCluster) -> None:
@@ -136,18 +136,18 @@ async def _restart_all(cluster: LabCluster) -> None:
     await cluster.start_all()
 
 
-async def _place(plan_: Plan, nats: NatsServers | None) -> tuple[Network, list[Place]]:
+async def _assign_addresses(plan: Plan, nats: NatsServers | None) -> tuple[Network, list[Place]]:
     """Choose the kind of network, and assign each node its addresses and directories."""
-    numbers = range(plan_.nodes)
+    numbers = range(plan.nodes)
     node_ids = [f"n{number + 1}" for number in numbers]
     tls: dict[str, Path] = {}
-    if plan_.nodes > 1 and nats is None:
-        tls = await asyncio.to_thread(issue_identities, plan_.data_dir / "tls", node_ids)
-    if nats is None and await _has_namespaces(plan_):
-        network: Network = namespaces.Namespaces(plan_.nodes)
-        ports = [(_HTTP_PORT, _PEER_PORT)] * plan_.nodes
+    if plan.nodes > 1 and nats is None:
+        tls = await asyncio.to_thread(issue_identities, plan.data_dir / "tls", node_ids)
+    if nats is None and await _has_namespaces(plan):
+        network: Network = namespaces.Namespaces(plan.nodes)
+        ports = [(_HTTP_PORT, _PEER_PORT)] * plan.nodes
     else:
-        free = free_ports(2 * plan_.nodes)
+        free = free_ports(2 * plan.nodes)
         ports = list(zip(free[::2], free[1::2], strict=True))
         servers = [f"127.0.0.1:{server.port}" for server in nats.servers] if nats else []
         network = Proxies([f"127.0.0.1:{peer}" for _, peer in ports], servers)
@@ -156,7 +156,7 @@ async def _place(plan_: Plan, nats: NatsServers | None) -> tuple[Network, list[P
             node_id,
             f"{network.host(number)}:{ports[number][0]}",
             f"{network.host(number)}:{ports[number][1]}",
-            plan_.data_dir / node_id,
+            plan.data_dir / node_id,
             tls.get(node_id),
         )
         for number, node_id in enumerate(node_ids)
@@ -164,25 +164,25 @@ async def _place(plan_: Plan, nats: NatsServers | None) -> tuple[Network, list[P
     return network, places
 
 
-async def _without_unsupported_faults(plan_: Plan, log: Callable[[str], None]) -> Plan:
+async def _without_unsupported_faults(plan: Plan, log: Callable[[str], None]) -> Plan:
     """Return the plan without delay faults if it uses namespaces and the kernel lacks `netem`.
 
     If the user chose the kinds of faults explicitly, the plan is returned unchanged.
     """
-    if plan_.network != "namespaces" or plan_.kinds_requested or "delay" not in plan_.kinds:
-        return plan_
-    if await namespaces.why_not(delays=False) or not await namespaces.why_not(delays=True):
-        return plan_
+    if plan.network != "namespaces" or plan.kinds_requested or "delay" not in plan.kinds:
+        return plan
+    if await namespaces.why_unavailable(delays=False) or not await namespaces.why_unavailable(delays=True):
+        return plan
     log("delays are left out: this kernel has no netem; --network proxies supports delays")
-    return replace(plan_, kinds=tuple(kind for kind in plan_.kinds if kind != "delay"))
+    return replace(plan, kinds=tuple(kind for kind in plan.kinds if kind != "delay"))
 
 
-async def _has_namespaces(plan_: Plan) -> bool:
+async def _has_namespaces(plan: Plan) -> bool:
     """Return whether to use network namespaces. Raises ConfigError if they are requested but unavailable."""
-    if plan_.network == "proxies" or (plan_.network == "auto" and plan_.nodes == 1):
+    if plan.network == "proxies" or (plan.network == "auto" and plan.nodes == 1):
         return False
-    reason = await namespaces.why_not(delays="delay" in plan_.kinds)
-    if plan_.network == "namespaces" and reason:
+    reason = await namespaces.why_unavailable(delays="delay" in plan.kinds)
+    if plan.network == "namespaces" and reason:
         raise ConfigError("--network", f"{reason}; use --network proxies instead")
     return not reason
 

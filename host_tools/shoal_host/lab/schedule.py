@@ -14,17 +14,17 @@ _CommonKind = Literal["kill", "pause", "cut", "one-way", "delay", "slow-disk", "
 Kind = Literal[_CommonKind, "wipe", "nats-kill", "nats-pause", "nats-kill-all"]
 KINDS: Final[tuple[Kind, ...]] = get_args(_CommonKind)
 JETSTREAM_KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
-OF_SERVERS: Final = frozenset[Kind]({"nats-kill", "nats-pause", "nats-kill-all"})
+NATS_KINDS: Final = frozenset[Kind]({"nats-kill", "nats-pause", "nats-kill-all"})
 """The faults of NATS servers."""
-BETWEEN_NODES: Final = frozenset[Kind]({"cut", "one-way", "delay"})
+NETWORK_KINDS: Final = frozenset[Kind]({"cut", "one-way", "delay"})
 """The network faults, which need more than one node, or JetStream."""
 
 NONE: Final = "none"
 """The report's name for the time before the first fault."""
 
-_TOGETHER: Final = 0.2
+_SECOND_FAULT_PROBABILITY: Final = 0.2
 """The probability that a second fault is injected together with the first."""
-_BEFORE_S: Final = 2.0
+_WARM_UP_S: Final = 2.0
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -72,7 +72,7 @@ class Episode(msgspec.Struct, frozen=True):
 def choose_kinds(wanted: Sequence[str], nodes: int, *, jetstream: bool = False) -> tuple[Kind, ...]:
     """Validate the fault kinds in `wanted`. If it is empty, return all possible kinds. Raises ConfigError."""
     known = JETSTREAM_KINDS if jetstream else KINDS
-    possible = [kind for kind in known if jetstream or nodes > 1 or kind not in BETWEEN_NODES]
+    possible = [kind for kind in known if jetstream or nodes > 1 or kind not in NETWORK_KINDS]
     for kind in wanted:
         if kind not in JETSTREAM_KINDS:
             raise ConfigError("--faults", f"{kind!r} is not one of {', '.join(known)}")
@@ -83,19 +83,19 @@ def choose_kinds(wanted: Sequence[str], nodes: int, *, jetstream: bool = False) 
     return tuple(kind for kind in possible if not wanted or kind in wanted)
 
 
-def plan(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) -> list[Episode]:
+def make_schedule(seed: int, nodes: int, seconds: float, kinds: Sequence[Kind]) -> list[Episode]:
     """Generate the episodes of a run. Every kind of fault occurs once before any kind is repeated.
 
     Raises ConfigError if the run is too short to include every kind.
     """
     rng = random.Random(seed)  # noqa: S311 - the same seed must give the same run
-    shortest = (seconds - _BEFORE_S) / len(kinds)
+    shortest = (seconds - _WARM_UP_S) / len(kinds)
     if shortest < 3.0:
-        needed = (3.0 * len(kinds) + _BEFORE_S) / 60
+        needed = (3.0 * len(kinds) + _WARM_UP_S) / 60
         raise ConfigError("--minutes", f"{len(kinds)} kinds of faults need at least {needed:.2g} minutes")
     episodes: list[Episode] = []
     bag: list[Kind] = []
-    begin_s = _BEFORE_S
+    begin_s = _WARM_UP_S
     while True:
         if not bag:
             bag = rng.sample(list(kinds), len(kinds))
@@ -112,7 +112,7 @@ def _faults(rng: random.Random, nodes: int, kind: Kind, kinds: Sequence[Kind]) -
     """Choose one fault, or sometimes two of different kinds at different nodes."""
     targets: list[int | None] = list(rng.sample(range(nodes), min(nodes, 2)))
     others = [other for other in kinds if other != kind]
-    if nodes > 2 and others and rng.random() < _TOGETHER:
+    if nodes > 2 and others and rng.random() < _SECOND_FAULT_PROBABILITY:
         return tuple(
             _fault(rng, each, target)
             for each, target in zip((kind, rng.choice(others)), targets, strict=True)

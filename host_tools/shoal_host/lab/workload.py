@@ -38,23 +38,23 @@ class Client:
         self._own_version: int | None = NO_STREAM
         self._seen: dict[str, int] = {}
         self._head = 0
-        self._in_doubt: tuple[str, list[dict[str, Any]], int] | None = None
+        self._unconfirmed: tuple[str, list[dict[str, Any]], int] | None = None
 
     async def run(self, stop: asyncio.Event) -> None:
         """Perform operations until `stop` is set."""
         while not stop.is_set():
             pause_s = _PAUSE_S * self._rng.random()
-            if not await self._one():
+            if not await self._perform_operation():
                 pause_s += _PAUSE_AFTER_ERROR_S
             await asyncio.sleep(pause_s)
 
-    async def _one(self) -> bool:
+    async def _perform_operation(self) -> bool:
         """Perform one operation, and return whether the node responded."""
-        if self._in_doubt is not None and self._rng.random() < 0.5:
-            stream_id, events, expected = self._in_doubt
-            self._in_doubt = None
+        if self._unconfirmed is not None and self._rng.random() < 0.5:
+            stream_id, events, expected = self._unconfirmed
+            self._unconfirmed = None
             return await self._append(stream_id, events, expected)
-        self._in_doubt = None
+        self._unconfirmed = None
         choose = self._rng.choices(
             (self._append_own, self._append_shared, self._read_stream, self._read_all), (5, 5, 3, 2)
         )[0]
@@ -100,7 +100,7 @@ class Client:
         try:
             response = await call.send("POST", path, events)
         except ShoalError as error:
-            self._refused(error, stream_id, events, expected)
+            self._handle_append_error(error, stream_id, events, expected)
             return call.responded
         version, position = response["version"], response["position"]
         stored = placed(sent, response["first_version"], position)
@@ -108,14 +108,14 @@ class Client:
         self._remember_version(stream_id, version)
         return True
 
-    def _refused(
+    def _handle_append_error(
         self, error: ShoalError, stream_id: str, events: list[dict[str, Any]], expected: int
     ) -> None:
         if isinstance(error, WrongExpectedVersion):
             self._remember_version(stream_id, error.actual)
         elif error.outcome == "unknown":
             if "event_id" in events[0]:  # without ids, a retry could store the events twice
-                self._in_doubt = stream_id, events, expected
+                self._unconfirmed = stream_id, events, expected
             if stream_id == self._name:
                 self._own_version = None
 

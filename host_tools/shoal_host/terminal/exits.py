@@ -112,7 +112,7 @@ def advice(error: errors.ShoalError) -> str:
     return "; ".join(filter(None, (*notes, hint)))
 
 
-def refuse(error: errors.ShoalError, *, as_json: bool) -> int:
+def report_error(error: errors.ShoalError, *, as_json: bool) -> int:
     """Print `error` to stderr as one line or as one JSON document, and return the exit code."""
     if as_json:
         _print_document(error.code, error.detail, {"outcome": error.outcome} | error.facts)
@@ -123,8 +123,8 @@ def refuse(error: errors.ShoalError, *, as_json: bool) -> int:
     return exit_code(error)
 
 
-def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
-    """Like `refuse`, for a usage error."""
+def report_usage_error(error: click.ClickException, *, as_json: bool) -> int:
+    """Like `report_error`, for a usage error."""
     if as_json:
         _print_document("usage-error", error.format_message(), {"outcome": "not-applied"})
     else:
@@ -134,8 +134,8 @@ def refuse_usage(error: click.ClickException, *, as_json: bool) -> int:
     return error.exit_code
 
 
-def refuse_system(error: OSError, *, as_json: bool) -> int:
-    """Like `refuse`, for an error of the operating system."""
+def report_system_error(error: OSError, *, as_json: bool) -> int:
+    """Like `report_error`, for an error of the operating system."""
     detail = "; ".join((str(error), *getattr(error, "__notes__", ())))
     if as_json:
         _print_document("system-error", detail, {})

@@ -202,7 +202,7 @@ async def test_the_next_url_is_tried_when_one_is_unreachable(tmp_path: Path) -> 
 async def test_a_temporarily_refused_change_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster_client, "AGAIN_S", 0)
+    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.refusals = [Unavailable("another change is under way"), NoLeader("nobody")]
@@ -217,7 +217,7 @@ async def test_a_change_with_a_lost_response_is_checked_against_the_members(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A leader that removes itself may stop before it responds."""
-    monkeypatch.setattr(cluster_client, "AGAIN_S", 0)
+    monkeypatch.setattr(cluster_client, "RETRY_DELAY_S", 0)
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):
         one.has("n1", "n2", url=url)

@@ -8,7 +8,7 @@ import pytest
 
 from shoal.errors import Forbidden, ShoalError, Unauthorized, Unreachable
 from shoal_host.admin.cluster_client import Asked
-from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, takes_writes
+from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows
 
 
 def member(name: str, role: str = "follower", *, alive: bool = True, lag: int | None = 0) -> dict[str, Any]:
@@ -52,7 +52,7 @@ def responses(*found: dict[str, Any]) -> list[Asked]:
 
 
 def findings(*found: dict[str, Any]) -> list[tuple[str, str, str]]:
-    return [(each.level, each.what, each.todo) for each in diagnose(responses(*found))]
+    return [(each.level, each.what, each.remedy) for each in diagnose(responses(*found))]
 
 
 def test_a_healthy_cluster_has_no_findings() -> None:
@@ -66,18 +66,18 @@ def test_two_leaders_are_a_split_brain() -> None:
         "error",
         "split brain: n1 leads in term 3 and n3 leads in term 5",
     )
-    assert not takes_writes(diagnose(found))
+    assert not accepts_writes(diagnose(found))
     assert best_view([each.view for each in found if each.view])["node_id"] == "n3"
 
 
 def test_no_quorum_names_the_nodes_that_are_down_and_the_remedy() -> None:
     members = [member("n1"), member("n2", alive=False), member("n3", alive=False)]
-    level, what, todo = findings(view(members=members, role="follower", leader=None))[0]
+    level, what, remedy = findings(view(members=members, role="follower", leader=None))[0]
     assert level == "error"
     assert "1 of 3 voters are alive and 2 are needed" in what
     assert "Unreachable: n2, n3" in what
-    assert todo.startswith("start n2, n3")
-    assert "shoal cluster recover" in todo
+    assert remedy.startswith("start n2, n3")
+    assert "shoal cluster recover" in remedy
 
 
 def test_a_node_that_is_down_is_named_and_no_further_failure_is_tolerated() -> None:
@@ -87,7 +87,7 @@ def test_a_node_that_is_down_is_named_and_no_further_failure_is_tolerated() -> N
     assert "no node may fail now" in found[0][1]
     assert "n3 is down" in found[1][1]
     assert "shoal cluster remove n3" in found[1][2]
-    assert takes_writes(diagnose(responses(view(members=members))))
+    assert accepts_writes(diagnose(responses(view(members=members))))
 
 
 def test_a_node_that_only_the_leader_cannot_reach_is_a_network_problem() -> None:
@@ -98,7 +98,7 @@ def test_a_node_that_only_the_leader_cannot_reach_is_a_network_problem() -> None
 
 
 @pytest.mark.parametrize(
-    ("values", "level", "word", "todo"),
+    ("values", "level", "word", "remedy"),
     [
         ({"disk_full": True}, "warning", "the disk of n1 is full", "free some space"),
         ({"removed": True, "status": "no member"}, "warning", "n1: no member", "wipe n1"),
@@ -121,11 +121,11 @@ def test_a_node_that_only_the_leader_cannot_reach_is_a_network_problem() -> None
     ],
 )
 def test_each_problem_has_a_description_and_advice(
-    values: dict[str, Any], level: str, word: str, todo: str
+    values: dict[str, Any], level: str, word: str, remedy: str
 ) -> None:
     found = findings(view(**values))
     assert any(
-        found_level == level and word in what and todo in advice for found_level, what, advice in found
+        found_level == level and word in what and remedy in advice for found_level, what, advice in found
     )
 
 
@@ -146,7 +146,7 @@ def test_no_node_waits_to_be_added_before_bootstrap() -> None:
 def test_a_refused_token_is_not_a_network_problem(error: ShoalError) -> None:
     for others in ((), responses(view())):
         found = diagnose([*others, Asked("http://n9", error=error)])
-        assert any("pass a token" in finding.todo for finding in found)
+        assert any("pass a token" in finding.remedy for finding in found)
 
 
 def test_learners_and_members_that_lag_are_named() -> None:
@@ -181,6 +181,6 @@ def test_a_copied_card_is_named_with_what_to_do() -> None:
     conflict = (
         "another board has the same identity as this one, n1: at n9:4590. Make each copy a board of its own"
     )
-    what, todo = conflict.split(". ")
-    assert findings(view(conflict=conflict)) == [("warning", what, todo)]
-    assert ("error", what, todo) in findings(view(members=[], conflict=conflict, leader=None))
+    what, remedy = conflict.split(". ")
+    assert findings(view(conflict=conflict)) == [("warning", what, remedy)]
+    assert ("error", what, remedy) in findings(view(members=[], conflict=conflict, leader=None))

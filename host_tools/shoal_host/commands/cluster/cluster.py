@@ -14,8 +14,8 @@ from typing import Any, Final, TypeVar
 import click
 
 from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
-from shoal_host.admin.cluster_client import AGAIN_S, ClusterClient, View, views, with_cluster
-from shoal_host.admin.diagnosis import best_view, diagnose, member_rows, on_jetstream, takes_writes
+from shoal_host.admin.cluster_client import RETRY_DELAY_S, ClusterClient, View, views, with_cluster
+from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows, on_jetstream
 from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.commands.cluster.cluster_time import time
 from shoal_host.terminal.exits import UNAVAILABLE, one_line
@@ -55,19 +55,19 @@ def status(*, target: Target, as_json: bool) -> None:
     With --json it prints one document: {"ok", "cluster", "boards": [{"url", "view", "error"}], "findings": [{"level",
     "what", "do"}]}; `cluster` is the leader's view.
     """
-    asked = with_cluster(target, lambda client: client.ask_all())
-    found = views(asked)
-    view, findings = best_view(found), diagnose(asked)
-    good = takes_writes(findings)
+    responses = with_cluster(target, lambda client: client.ask_all())
+    found = views(responses)
+    view, findings = best_view(found), diagnose(responses)
+    good = accepts_writes(findings)
     if as_json:
-        nodes = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in asked]
+        nodes = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in responses]
         fields = [finding.fields() for finding in findings]
         print_json({"ok": good, "cluster": view, "boards": nodes, "findings": fields})
     else:
         print_table(_COLUMNS, member_rows(view, found))
         click.echo(one_line(_summary(view)))
         for finding in findings:
-            click.echo(one_line(f"{finding.level}: {finding.what}. To do: {finding.todo}"))
+            click.echo(one_line(f"{finding.level}: {finding.what}. To do: {finding.remedy}"))
     if not good:
         sys.exit(UNAVAILABLE)
 
@@ -154,7 +154,7 @@ async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str
             while True:
                 with suppress(NotFound):
                     return await client.change("join", body, lambda view: board in _names(view))
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(RETRY_DELAY_S)
     except TimeoutError:
         raise NotFound(
             f"the events are in the cluster, but {board} was not discovered in {ADOPTED_WAIT_S} s: start it, then "
@@ -224,21 +224,21 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     """
     if len(target.urls) != 1:
         raise ConfigError("--url", "specify exactly one node: the survivor")
-    asked = with_cluster(target, lambda client: client.ask_all())
-    view = asked[0].view or views(asked[:1])[0]
+    responses = with_cluster(target, lambda client: client.ask_all())
+    view = responses[0].view or views(responses[:1])[0]
     if on_jetstream(view):
         raise InvalidRequest(
             "this cluster runs on JetStream, where one running node is enough. If the log is lost, use "
             "`shoal restore FILE --nats`"
         )
-    _require_furthest(view, views(asked))
+    _require_latest_log(view, views(responses))
     wanted = f"{view['node_id']}@{view['cluster_id']}"
     if confirm is None and as_json:
         raise InvalidRequest(_unconfirmed(wanted), pointer="--confirm")
     if confirm is None:
         for line in _warning(view):
             note(one_line(line))
-        confirm = _typed(wanted)
+        confirm = _prompt_for_confirmation(wanted)
     node_id, at, cluster_id = confirm.rpartition("@")
     if confirm != wanted or not at:
         raise InvalidRequest(
@@ -277,7 +277,7 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
         return
     if level["waits_for"]:
         raise Unavailable(f"not yet: {'; '.join(level['waits_for'])}. Update every node, then confirm")
-    for line in _what_is_confirmed(level):
+    for line in _describe_level_change(level):
         note(one_line(line))
     if not yes and not agreed("Confirm?"):
         raise InvalidRequest("nothing was changed; in a script, pass --yes", pointer="--yes")
@@ -285,7 +285,7 @@ def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
     print_result(done, f"the data is at feature level {done['confirmed']} now", as_json=as_json)
 
 
-def _what_is_confirmed(level: dict[str, Any]) -> list[str]:
+def _describe_level_change(level: dict[str, Any]) -> list[str]:
     before, after = level["confirmed"], level["latest"]
     return [
         f"The data is at feature level {before}; level {after} changes this:",
@@ -295,7 +295,7 @@ def _what_is_confirmed(level: dict[str, Any]) -> list[str]:
     ]
 
 
-def _typed(wanted: str) -> str:
+def _prompt_for_confirmation(wanted: str) -> str:
     """Prompt for the confirmation. Raises InvalidRequest if there is no input."""
     try:
         return str(click.prompt(f"Type {wanted} to continue", default="", show_default=False, err=True))
@@ -309,7 +309,7 @@ def _unconfirmed(wanted: str) -> str:
     return f"nothing was changed: no confirmation was typed; in a script, pass --confirm {wanted}"
 
 
-def _require_furthest(view: View, found: list[View]) -> None:
+def _require_latest_log(view: View, found: list[View]) -> None:
     """Raise InvalidRequest if another responding node has a more recent log."""
     own = (view["last_term"], view["last_index"])
     further = [

@@ -27,7 +27,7 @@ from shoal_host.terminal.output import local_time, note, print_json, print_resul
 from shoal_host.terminal.prompts import agreed
 
 _COLUMNS: Final = ("id", "time", "source", "known by", "ahead")
-_APART_MS: Final = 1_000
+_MAX_CLOCK_SKEW_MS: Final = 1_000
 """The command reports when the nodes' clocks differ by more than this many milliseconds."""
 
 
@@ -127,7 +127,7 @@ def _correct(event_range: EventRange, shift_us: int, target: Target, *, yes: boo
 
 def _show(target: Target, *, now: bool, as_json: bool) -> None:
     async def ask(client: ClusterClient) -> View:
-        view = await (_set_time(client) if now else _ask_first_node(client, set_time=False))
+        view = await (_set_time(client) if now else _query_first_node(client, set_time=False))
         return view | {"corrections": await client.corrections(target.store)}
 
     view = with_cluster(target, ask)
@@ -137,7 +137,7 @@ def _show(target: Target, *, now: bool, as_json: bool) -> None:
     print_table(_COLUMNS, [_row(node) for node in view["boards"]])
     if now and view["source"] == "ntp":
         click.echo(one_line(f"{view['node_id']} keeps its own time: its clock is synchronised"))
-    if view["apart_ms"] > _APART_MS:
+    if view["apart_ms"] > _MAX_CLOCK_SKEW_MS:
         click.echo(f"the nodes' clocks are {view['apart_ms'] / 1000:g} s apart")
     for each in view["corrections"]:
         event_range = f"events {each['from_position']} to {each['to_position']} of store {target.store}"
@@ -158,10 +158,10 @@ async def _set_time(client: ClusterClient) -> View:
     note(f"the time of this machine is {here:%Y-%m-%d %H:%M:%S} {here:%Z} (UTC{here:%z})")
     if not kernel_synchronised():
         note("this clock is not known to be synchronised: compare it with another clock")
-    return await _ask_first_node(client, set_time=True)
+    return await _query_first_node(client, set_time=True)
 
 
-async def _ask_first_node(client: ClusterClient, *, set_time: bool) -> View:
+async def _query_first_node(client: ClusterClient, *, set_time: bool) -> View:
     """Get the time from the first reachable node, or set it there, and return the response. Raises ShoalError."""
     for url in client.urls:
         body: dict[str, Any] = {"time": datetime.now(UTC).isoformat()}

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from shoal.config import Config
     from shoal.security.identity import TlsIdentity
 
-CLOCK_S: Final = 5.0
+MAX_CLOCK_SKEW_S: Final = 5.0
 """Clocks that differ by more than this many seconds cause a warning."""
 LISTEN_MORE_S: Final = 1.0
 """The discovery check listens for one beacon interval plus this many seconds."""
@@ -67,7 +67,7 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
 
     With --json it prints one document: {"ok", "steps": [{"step", "result", "what", "do"}]}.
     """
-    rows = asyncio.run(_examine(config, target))
+    rows = asyncio.run(_run_checks(config, target))
     good = all(row.result != "FAILS" for row in rows)
     if as_json:
         print_json({"ok": good, "steps": [row._asdict() for row in rows]})
@@ -79,7 +79,7 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
         sys.exit(ERROR)
 
 
-async def _examine(config: str | None, target: Target) -> list[Check]:
+async def _run_checks(config: str | None, target: Target) -> list[Check]:
     rows: list[Check] = []
     settings, identity = await asyncio.to_thread(_settings, config, rows)
     if settings is not None and settings.mode == "jetstream":
@@ -87,16 +87,16 @@ async def _examine(config: str | None, target: Target) -> list[Check]:
     async with open_cluster(target) as client:
         for url in client.urls:
             rows += await _check_node(client, url)
-        asked = await client.ask_all()
-        for other in asked:
+        responses = await client.ask_all()
+        for other in responses:
             if other.url not in client.urls and other.view is not None:
                 rows += await _check_member(client, other.url)
-    found = reported_views(asked)
+    found = reported_views(responses)
     if settings is not None and settings.mode == "cluster":
         rows += await _discovery(settings, found)
     if identity is not None:
         rows += await _peer_ports(identity, found, () if settings is None else settings.seeds)
-    return rows + list(_quorum(asked))
+    return rows + list(_quorum(responses))
 
 
 # -- this machine --------------------------------------------------------------------------------
@@ -150,14 +150,11 @@ async def _nats(settings: Config) -> list[Check]:
         finally:
             await connection.close()
     except NotFound as error:
-        return [
-            Check(
-                "NATS", "warning", str(error), "check cluster_id; the first node to start creates the stream"
-            )
-        ]
+        remedy = "check cluster_id; the first node to start creates the stream"
+        return [Check("NATS", "warning", str(error), remedy)]
     except ShoalError as error:
-        what, _, todo = str(error).partition(". ")
-        return [Check("NATS", "FAILS", what, todo or "correct that key")]
+        what, _, remedy = str(error).partition(". ")
+        return [Check("NATS", "FAILS", what, remedy or "correct that key")]
     return _problems("NATS", {"problems": warnings}) or [Check("NATS", "ok", "servers and streams are safe")]
 
 
@@ -186,8 +183,8 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     rows.append(_disk(health))
     rows += event_times(health)
     if what_and_todo := health.get("conflict"):
-        what, _, todo = what_and_todo.partition(". ")
-        rows.append(Check("identity", "FAILS", what, todo))
+        what, _, remedy = what_and_todo.partition(". ")
+        rows.append(Check("identity", "FAILS", what, remedy))
     rows += _problems("health", health)
     rows += await _clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
@@ -216,7 +213,7 @@ async def _check_member(client: ClusterClient, url: str) -> list[Check]:
 
 def _problems(step: str, health: dict[str, Any]) -> list[Check]:
     parts = (problem.partition(". ") for problem in health.get("problems", ()))
-    return [Check(step, "warning", what, todo) for what, _, todo in parts]
+    return [Check(step, "warning", what, remedy) for what, _, remedy in parts]
 
 
 def acceleration(info: dict[str, Any]) -> Check:
@@ -229,8 +226,8 @@ def acceleration(info: dict[str, Any]) -> Check:
     seen = "; ".join(
         f"{implementation}: {', '.join(names)}" for implementation, names in sorted(modules.items())
     )
-    todo = "for more speed, install the C extension and leave SHOAL_PURE unset: see docs/acceleration.md"
-    return Check("acceleration", "ok", seen, todo if "python" in modules else "")
+    remedy = "for more speed, install the C extension and leave SHOAL_PURE unset: see docs/acceleration.md"
+    return Check("acceleration", "ok", seen, remedy if "python" in modules else "")
 
 
 def _disk(health: dict[str, Any]) -> Check:
@@ -248,12 +245,14 @@ def event_times(health: dict[str, Any]) -> Iterator[Check]:
             seen = (
                 "a clock was once ahead, so new events get future timestamps, which keep all events in order"
             )
-            todo = "use `clock_time`, which says when an event happened; `shoal cluster time` can correct it"
-            yield Check("events", "warning", seen, todo)
+            remedy = (
+                "use `clock_time`, which says when an event happened; `shoal cluster time` can correct it"
+            )
+            yield Check("events", "warning", seen, remedy)
         case {"disagreement": "clock-not-believed"}:
             seen = "the node does not trust its clock, so it gives new events a different time than the clock shows"
-            todo = "synchronise its clock (chrony, systemd-timesyncd), or run shoal cluster time --now"
-            yield Check("events", "warning", seen, todo)
+            remedy = "synchronise its clock (chrony, systemd-timesyncd), or run shoal cluster time --now"
+            yield Check("events", "warning", seen, remedy)
 
 
 async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> list[Check]:
@@ -271,11 +270,13 @@ async def _clock(client: ClusterClient, url: str, date: str, here_s: float) -> l
         except ValueError:
             return []
     apart_s = there.timestamp() - here_s
-    todo = "synchronise the clocks (NTP) or, without internet access, set the time: shoal cluster time --now"
-    if abs(apart_s) > CLOCK_S:
-        return [Check("time", "warning", f"its time is {apart_s:+,.0f} s from this machine's time", todo)]
-    if apart_ms > CLOCK_S * 1000:
-        return [Check("time", "warning", f"the nodes' times are {apart_ms / 1000:,.0f} s apart", todo)]
+    remedy = (
+        "synchronise the clocks (NTP) or, without internet access, set the time: shoal cluster time --now"
+    )
+    if abs(apart_s) > MAX_CLOCK_SKEW_S:
+        return [Check("time", "warning", f"its time is {apart_s:+,.0f} s from this machine's time", remedy)]
+    if apart_ms > MAX_CLOCK_SKEW_S * 1000:
+        return [Check("time", "warning", f"the nodes' times are {apart_ms / 1000:,.0f} s apart", remedy)]
     return [Check("time", "ok", "it agrees with this machine's time")]
 
 
@@ -302,8 +303,8 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
     what = f"no node is found by {methods}{seeds}"
     if settings.seeds or found:
         return [Check("discovery", "warning", what, "no action is needed if the seeds list the other nodes")]
-    todo = "use one secret, group and port on all nodes and let the switch pass multicast, or use --seed"
-    return [Check("discovery", "FAILS", what, todo)]
+    remedy = "use one secret, group and port on all nodes and let the switch pass multicast, or use --seed"
+    return [Check("discovery", "FAILS", what, remedy)]
 
 
 async def _peer_ports(identity: TlsIdentity, found: Sequence[View], seeds: Sequence[str]) -> list[Check]:
@@ -334,11 +335,11 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
         writer.transport.abort()
         subject = subject_of(shown)
     except ssl.SSLError as error:
-        todo = (
+        remedy = (
             await http_port_advice(address)
             or "the peer may belong to another cluster: give it a certificate of this cluster"
         )
-        return Check(step, "FAILS", f"no TLS: {error.reason}", todo)
+        return Check(step, "FAILS", f"no TLS: {error.reason}", remedy)
     except CertificateError as error:
         return Check(step, "FAILS", str(error), "give it a certificate of this cluster")
     except (OSError, ValueError) as error:
@@ -351,22 +352,22 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
             "check the power, shoald, the firewall and peer_listen",
         )
     if node_id and subject.node_id != node_id:
-        todo = "check whether two nodes share an address, or have swapped names"
-        return Check(step, "FAILS", f"{subject.node_id} responds at that address", todo)
+        remedy = "check whether two nodes share an address, or have swapped names"
+        return Check(step, "FAILS", f"{subject.node_id} responds at that address", remedy)
     return Check(step, "ok", "its certificate belongs to this cluster")
 
 
-def _quorum(asked: Sequence[Asked]) -> Iterator[Check]:
+def _quorum(responses: Sequence[Asked]) -> Iterator[Check]:
     """The findings of `shoal cluster status`, as rows."""
-    if all(each.view is None for each in asked):
+    if all(each.view is None for each in responses):
         return
-    findings = [finding for finding in diagnose(asked) if finding.level != "info"]
+    findings = [finding for finding in diagnose(responses) if finding.level != "info"]
     for finding in findings:
         yield Check(
             "quorum",
             "FAILS" if finding.level == "error" else "warning",
             one_line(finding.what),
-            one_line(finding.todo),
+            one_line(finding.remedy),
         )
     if not findings:
         yield Check("quorum", "ok", "the cluster accepts writes")

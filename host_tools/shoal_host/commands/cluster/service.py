@@ -61,7 +61,7 @@ def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
     """
     installation = this_installation()
     require_usable(installation)
-    _carry_out(plan_install(_system(root, dry_run=dry_run), installation, listen), dry_run=dry_run)
+    _execute(plan_install(_system(root, dry_run=dry_run), installation, listen), dry_run=dry_run)
 
 
 @service.command(epilog=examples("shoal service uninstall --dry-run", "sudo shoal service uninstall"))
@@ -72,7 +72,7 @@ def uninstall(*, dry_run: bool, root: Path) -> None:
 
     The events, the tokens, the settings and the user stay, so a later installation continues with them.
     """
-    _carry_out(plan_uninstall(_system(root, dry_run=dry_run)), dry_run=dry_run)
+    _execute(plan_uninstall(_system(root, dry_run=dry_run)), dry_run=dry_run)
 
 
 def _system(root: Path, *, dry_run: bool) -> System:
@@ -86,7 +86,7 @@ def _system(root: Path, *, dry_run: bool) -> System:
     return System(root, running=True)
 
 
-def _carry_out(plan: Plan, *, dry_run: bool) -> None:
+def _execute(plan: Plan, *, dry_run: bool) -> None:
     umask = os.umask(0o022)  # sudo passes on the user's umask, which may hide /etc/shoal from the service
     try:
         for step in plan.steps:

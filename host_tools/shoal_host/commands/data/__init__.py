@@ -1,1 +1,4 @@
-"""Commands that back up, restore, verify and inspect a node's data. All but `backup` work on a local directory."""
+"""Commands that back up, restore, export, import, verify and inspect data.
+
+`backup`, `export` and `import` talk to a running node. The others need no node.
+"""

@@ -17,22 +17,22 @@ from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.arguments.times import When
-from shoal_host.commands.events.append_lines import Appender, LineAppends, batches
+from shoal_host.commands.events.append_lines import Appender, BatchAppender, batches
 from shoal_host.commands.events.table_options import table_options
 from shoal_host.event_files.event_ids import with_chained_ids
 from shoal_host.event_files.json_events import event_of, read_json_events, read_whole_events
-from shoal_host.event_files.layout import TableForm
+from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.records import Record, Report
 from shoal_host.event_files.tables import read_table_events
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json
 
-_TIMELESS: Final = (
+_WITHOUT_TIME_WARNING: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
     "are only in their metadata. To use those times, import the file into another stream"
 )
-_MISREAD: Final = (
+_WRONG_TIME_WARNING: Final = (
     "{} rows were imported by an earlier release, which misread their times. They keep those times and were not "
     "stored again. To get the correct times, import the file into another stream"
 )
@@ -125,7 +125,7 @@ def append(
     deduplicate: bool | None,
     growing: bool,
     reuses_ids: bool,
-    table: TableForm | None,
+    table: TableOptions | None,
     as_json: bool,
 ) -> None:
     """Append events to STREAM.
@@ -155,7 +155,7 @@ def append(
             raise click.UsageError(
                 "--format, --deduplicate, --growing and the options for tables need --file or -"
             )
-        event = event_of(common)(os.fsencode(_given(data)), "DATA")
+        event = event_of(common)(os.fsencode(_require_data(data)), "DATA")
         result = with_store(
             target, lambda store: appender.append(store, stream_id, expected_version, [event])
         )
@@ -164,7 +164,7 @@ def append(
     _check_many(occurred_at, file, data)
     report = Report(None if as_json else _warn)
     lines = Lines(file or sys.stdin.buffer, report.warn, growing=growing)
-    form = file_format or _guessed(file, table)
+    form = file_format or _guess_format(file, table)
     records = _records(lines, form, table, common, report, of_file=file is not None)
     if file is None and file_format is None and event_type != "-" and not as_json:
         records = _with_array_hint(lines, records)
@@ -172,19 +172,19 @@ def append(
     if once:
         records = with_chained_ids(records, stream_id)
     timed = once and table is not None and bool(table.time_columns)
-    appends = LineAppends(
-        target, stream_id, expected_version, can_be_sent_again=once, appender=appender, are_timed_rows=timed
+    appends = BatchAppender(
+        target, stream_id, expected_version, is_idempotent=once, appender=appender, are_timed_rows=timed
     )
     appends.run(batches(records, batch, has_more=lines.has_more))
     _warn_of_earlier_imports(appends, report)
     _show(appends.result, appends.count, appends.known, report, as_json=as_json)
 
 
-def _warn_of_earlier_imports(appends: LineAppends, report: Report) -> None:
+def _warn_of_earlier_imports(appends: BatchAppender, report: Report) -> None:
     if appends.timeless:
-        report.warn(_TIMELESS.format(appends.timeless))
+        report.warn(_WITHOUT_TIME_WARNING.format(appends.timeless))
     if appends.misread:
-        report.warn(_MISREAD.format(appends.misread))
+        report.warn(_WRONG_TIME_WARNING.format(appends.misread))
 
 
 def _check_many(occurred_at: int | None, file: BinaryIO | None, data: str | None) -> None:
@@ -201,7 +201,7 @@ def _warn(text: str) -> None:
     note(f"shoal: warning: {text}")
 
 
-def _given(data: str | None) -> str:
+def _require_data(data: str | None) -> str:
     if data is None:
         raise click.UsageError(
             'give DATA as JSON (or - to read lines, or --file), e.g. \'{"name": "Alice"}\''
@@ -209,7 +209,7 @@ def _given(data: str | None) -> str:
     return data
 
 
-def _guessed(file: BinaryIO | None, table: TableForm | None) -> str:
+def _guess_format(file: BinaryIO | None, table: TableOptions | None) -> str:
     """Guess the input format from the file's name. Standard input is read as JSON lines, which can be streamed."""
     if file is None:
         return "jsonl"
@@ -220,7 +220,7 @@ def _guessed(file: BinaryIO | None, table: TableForm | None) -> str:
 
 
 def _records(
-    lines: Lines, form: str, table: TableForm | None, common: NewEvent, report: Report, *, of_file: bool
+    lines: Lines, form: str, table: TableOptions | None, common: NewEvent, report: Report, *, of_file: bool
 ) -> Iterator[Record]:
     """Parse `lines` in the format `form` into events. Raises click.UsageError if an option does not suit the format."""
     whole = common.event_type == "-"
@@ -229,7 +229,7 @@ def _records(
             "--event-id is for one event: put ids into the lines (TYPE -), or let --deduplicate generate them"
         )
     if form in {"csv", "tsv"}:
-        table = table or TableForm()
+        table = table or TableOptions()
         if whole != (table.type_column is not None):
             raise click.UsageError(
                 "pass either one TYPE for all events, or - as TYPE together with --type-column"

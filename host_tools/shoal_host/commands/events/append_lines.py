@@ -84,7 +84,7 @@ class Appender:
         return await append(reuse_ids=self._deletion)
 
 
-class LineAppends:
+class BatchAppender:
     """Appends batches to one stream over one connection, and counts the stored events.
 
     Set `are_timed_rows` for table rows with a time column. Their event ids are then assigned by `RowIds`.
@@ -96,7 +96,7 @@ class LineAppends:
         stream_id: str,
         expected_version: int,
         *,
-        can_be_sent_again: bool,
+        is_idempotent: bool,
         appender: Appender,
         are_timed_rows: bool,
     ) -> None:
@@ -111,7 +111,7 @@ class LineAppends:
         self._target = target
         self._stream_id = stream_id
         self._expected_version = expected_version
-        self._can_be_sent_again = can_be_sent_again
+        self._is_idempotent = is_idempotent
         self._appender = appender
         self._sending: list[int] = []
 
@@ -126,7 +126,7 @@ class LineAppends:
             store = runner.run(connection.enter_async_context(environment().connect(self._target)))
             try:
                 for batch in batches:
-                    runner.run(self._take(store, batch))
+                    runner.run(self._append_batch(store, batch))
                     work.advance(len(batch))
             except KeyboardInterrupt:
                 ended = Interrupted(outcome="unknown" if self._sending else "not-applied")
@@ -143,23 +143,23 @@ class LineAppends:
                     self._row_ids.close()
                 runner.run(connection.aclose())
 
-    async def _take(self, store: Store, batch: list[Record]) -> None:
+    async def _append_batch(self, store: Store, batch: list[Record]) -> None:
         if self._row_ids is None:
             await self._append(store, batch)
             return
         before = self.count
         if self._may_be_chained:
             try:
-                await self._recognise(store, batch)
+                await self._skip_earlier_imports(store, batch)
             except WrongExpectedVersion:
                 self._may_be_chained = False
             self._sending = []
-        events = await self._row_ids.identified(store.streams, [record.event for record in batch])
-        identified = [Record(record.line, event) for record, event in zip(batch, events, strict=True)]
-        if rest := identified[self.count - before :]:
+        events = await self._row_ids.with_ids(store.streams, [record.event for record in batch])
+        with_ids = [Record(record.line, event) for record, event in zip(batch, events, strict=True)]
+        if rest := with_ids[self.count - before :]:
             await self._append(store, rest)
 
-    async def _recognise(self, store: Store, batch: list[Record]) -> None:
+    async def _skip_earlier_imports(self, store: Store, batch: list[Record]) -> None:
         """Count the leading rows of `batch` that were already imported by an older release of shoal.
 
         Older releases took event ids from `with_chained_ids`. The rows are looked up by appending them with an
@@ -178,8 +178,8 @@ class LineAppends:
                 return
         if len(batch) == 1:
             raise EventIdReused(self._stream_id, str(timed[0].event_id))
-        await self._recognise(store, batch[: len(batch) // 2])
-        await self._recognise(store, batch[len(batch) // 2 :])
+        await self._skip_earlier_imports(store, batch[: len(batch) // 2])
+        await self._skip_earlier_imports(store, batch[len(batch) // 2 :])
 
     async def _append(self, store: Store, batch: list[Record]) -> None:
         self._sending = [record.line for record in batch]
@@ -229,7 +229,7 @@ class LineAppends:
         error.add_note(
             self._before() if error.outcome != "unknown" else f"{self._before()}, {self._unknown()}"
         )
-        if self._can_be_sent_again and (self.count or error.outcome == "unknown"):
+        if self._is_idempotent and (self.count or error.outcome == "unknown"):
             error.add_note("the whole file can be sent again: nothing is stored twice")
 
     def _name_lines(self, error: InvalidRequest) -> None:
@@ -250,7 +250,7 @@ class LineAppends:
 
     def _unknown(self) -> str:
         doubt = f"{_lines(self._sending)} may be stored or not"
-        if self._can_be_sent_again:
+        if self._is_idempotent:
             return doubt
         return (
             f"{doubt}: check before you send them again (whole events with an event_id of their own, "

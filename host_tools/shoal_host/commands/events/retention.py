@@ -12,7 +12,7 @@ from shoal.errors import NotFound
 from shoal.model.machine.retention_policies import overrules, with_archive
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
-from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, MinutesNoticed
+from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, WarnOfMinutes
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import Failure, visible
 from shoal_host.terminal.output import note, print_json, print_result, print_table
@@ -43,7 +43,7 @@ def retention() -> None:
 @click.argument("pattern", metavar="PATTERN", type=NAME)
 @click.option(
     "--max-age",
-    type=MinutesNoticed(Amount("age", DURATIONS_MS, "90d")),
+    type=WarnOfMinutes(Amount("age", DURATIONS_MS, "90d")),
     help="How old events may be: 12h, 90d, 2y.",
 )
 @click.option("--max-count", type=click.IntRange(1, MAX_VERSION), help="How many events a stream may have.")
@@ -85,22 +85,22 @@ def set_(
     wanted = RetentionPolicy(pattern if name is None else name, pattern, age_ms, max_count, max_bytes)
     wanted = with_archive(wanted, archive)
     others: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
-    dangers = [] if max_age is None or max_age.warning is None else [max_age.warning]
-    dangers += [
+    warnings = [] if max_age is None or max_age.warning is None else [max_age.warning]
+    warnings += [
         f"this policy overrules {_described(other)}: it can remove events that the other policy keeps"
         for other in others
         if overrules(wanted, other)
     ]
-    dangers += [
+    warnings += [
         f"this policy replaces one with the archive '{other.archive}', so removed events are lost: to keep archiving "
         f"them, add --archive {other.archive}"
         for other in others
         if other.name == wanted.name and other.archive is not None and archive is None
     ]
-    for danger in dangers:
-        note(f"warning: {danger}")
+    for warning in warnings:
+        note(f"warning: {warning}")
     _note_others(wanted, others)
-    if dangers and not yes and sys.stdin.isatty() and not agreed("Set this policy?"):
+    if warnings and not yes and sys.stdin.isatty() and not agreed("Set this policy?"):
         raise Failure("the policy was not set")
     plan: RetentionPlan = with_store(
         target,

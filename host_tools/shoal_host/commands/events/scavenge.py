@@ -13,7 +13,7 @@ from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams, timestamp
-from shoal_host.arguments.amounts import Age, MinutesNoticed
+from shoal_host.arguments.amounts import Age, WarnOfMinutes
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.selection import pattern_option
 from shoal_host.arguments.times import When
@@ -22,7 +22,7 @@ from shoal_host.terminal.exits import ERROR, visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.reading_line import human_bytes
 
-_NAMED = 5
+_MAX_STREAMS_NAMED = 5
 """The maximum number of streams to name when explaining why events were not removed."""
 
 
@@ -40,7 +40,7 @@ _NAMED = 5
 )
 @click.option(
     "--before",
-    type=MinutesNoticed(When("since")),
+    type=WarnOfMinutes(When("since")),
     metavar="TIME",
     help="Remove the events that happened before this time: 90d (ago), 2026-12-12, '2026-12-12 18:00'.",
 )
@@ -119,7 +119,7 @@ def scavenge(
         click.echo(_result(done, archive, dry_run=dry_run))
     _explain_rest(done)
     if before is not None and before_version is None and keep_versions is None:
-        stopped = _streams(done)[:_NAMED]
+        stopped = _streams(done)[:_MAX_STREAMS_NAMED]
         for text in with_store(target, lambda store: _old_events_left(store, stopped, before.value)):
             note(text)
 
@@ -183,8 +183,12 @@ def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
             f"more events are kept until they are processed by {names}; `shoal subscription show` shows the progress"
         )
     if isinstance(done, ScavengedStreams) and done.uncovered:
-        names = ", ".join(map(visible, done.uncovered[:_NAMED]))
-        more = f" and {len(done.uncovered) - _NAMED:,} more" if len(done.uncovered) > _NAMED else ""
+        names = ", ".join(map(visible, done.uncovered[:_MAX_STREAMS_NAMED]))
+        more = (
+            f" and {len(done.uncovered) - _MAX_STREAMS_NAMED:,} more"
+            if len(done.uncovered) > _MAX_STREAMS_NAMED
+            else ""
+        )
         note(
             f"no snapshot covers the events to remove of {names}{more}: save one (`shoal snapshot save`), or pass "
             "--no-snapshot"

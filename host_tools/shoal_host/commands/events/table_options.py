@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 import click
 
 from shoal_host.arguments.options import NAME, with_options
-from shoal_host.event_files.layout import TableForm
+from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.times import checked_format
 from shoal_host.terminal.exits import one_line
 
@@ -92,7 +92,7 @@ def table_options(command: Callable[..., Any]) -> Callable[..., Any]:
             raise click.UsageError(
                 "name the columns that hold numbers, as in --number-column celsius, or '*' for all"
             )
-        table = TableForm(
+        table = TableOptions(
             type_column=type_column,
             time_columns=time_columns,
             number_columns=number_columns,

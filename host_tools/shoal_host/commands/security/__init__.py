@@ -1,1 +1,4 @@
-"""The commands that manage access tokens, the certificate authority and join tokens in local files."""
+"""The commands that manage access tokens, the certificate authority and join tokens.
+
+They work on files of this machine. Only enrolment uses the network.
+"""

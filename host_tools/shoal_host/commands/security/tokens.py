@@ -11,7 +11,7 @@ from typing import get_args
 import click
 
 from shoal.security.tokens import Role, Token, TokenFile, make_token
-from shoal_host.admin.token_progress import follow, other_nodes, shares_tokens
+from shoal_host.admin.token_progress import other_nodes, shares_tokens, wait_for_all_nodes
 from shoal_host.arguments.options import data_dir_option, examples, json_option
 from shoal_host.local.data_dir import has_board, refuse_cluster
 from shoal_host.terminal.exits import UNAVAILABLE
@@ -88,7 +88,7 @@ def create(
         note(f"token {token.id}, role {role}, is in {file.path}; the text above is shown only this once")
     sys.stdout.flush()
     if shares_tokens(data_dir):
-        if not follow(data_dir, token.id, made=True, patience_s=patience_s):
+        if not wait_for_all_nodes(data_dir, token.id, made=True, patience_s=patience_s):
             note("the nodes that do not have the token yet will accept it once they are reachable")
     elif others := other_nodes(data_dir):
         note(f"{_OWN_TOKENS}: copy {file.path} to {others} too, so that they accept this token")
@@ -142,7 +142,7 @@ def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -
         )
     print_result(_fields(token), f"revoked {token.id}", as_json=as_json)
     sys.stdout.flush()
-    if shared and not follow(data_dir, token.id, made=False, patience_s=patience_s):
+    if shared and not wait_for_all_nodes(data_dir, token.id, made=False, patience_s=patience_s):
         note("nodes that have not received the revocation still accept the token until they are reachable")
         sys.exit(UNAVAILABLE)
 

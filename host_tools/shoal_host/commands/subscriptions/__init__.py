@@ -1,1 +1,4 @@
-"""The commands that consume, watch and manage subscriptions, and those of inputs and outputs."""
+"""The commands that consume, watch and manage subscriptions.
+
+The commands of inputs and outputs are here too, because an output keeps its progress in a subscription.
+"""

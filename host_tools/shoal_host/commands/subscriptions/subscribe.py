@@ -118,7 +118,7 @@ def subscribe(
     async def follow(store: Store) -> None:
         kind, selector = wanted or await _existing(store, name)
         if len(tags) > 1 and not (any_tag or all_tags):
-            selector = await _all_unless_made_for_any(store, name, tags, as_json=as_json)
+            selector = await _tag_selector(store, name, tags, as_json=as_json)
         subscription = store.subscriptions.subscribe(kind, selector, name, consumer=consumer, **given)
         with _until_sigterm():
             async with subscription:
@@ -185,7 +185,7 @@ async def _existing(store: Store, name: str) -> Selection:
     return found.type, found.selector
 
 
-async def _all_unless_made_for_any(store: Store, name: str, tags: tuple[str, ...], *, as_json: bool) -> Any:
+async def _tag_selector(store: Store, name: str, tags: tuple[str, ...], *, as_json: bool) -> Any:
     """Return a selector for events that have all of `tags`.
 
     Older releases of shoal created subscriptions for events with any of the tags. If `name` is such a subscription,

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from shoal_host.lab.recorder import Began, FaultRecord, Kept, OperationRecord, Recorder
+from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, OperationRecord, Recorder, RunRecord
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.histories import append, read_all, stored
 
@@ -21,12 +21,12 @@ def history(tmp_path):
 
     def write(operations, final):
         with Recorder(tmp_path / "h") as recorder:
-            recorder.add(Began(7, 1, 10, (), "proxies"))
+            recorder.add(RunRecord(7, 1, 10, (), "proxies"))
             recorder.add(FaultRecord("none", "", ("none",), 0, 1000, 1000))
             for operation in operations:
                 recorder.add(OperationRecord(operation))
             for event in final:
-                recorder.add(Kept(event))
+                recorder.add(FinalEventRecord(event))
         return str(tmp_path / "h")
 
     return write

@@ -14,7 +14,7 @@ import pytest
 from shoal.errors import InvalidRequest
 from shoal.testing.memory_store import MemoryStreams
 from shoal.types import NewEvent
-from shoal_host.event_files.layout import TableForm
+from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.lines import Lines
 from shoal_host.event_files.tables import read_table_events
 from tests.support.fixtures.cli import Shell
@@ -302,9 +302,9 @@ def test_a_damaged_table_is_read_or_refused() -> None:
     rng = random.Random(1)
     samples = [raw.encode() if isinstance(raw, str) else raw for raw, _ in SHAPES.values()]
     forms = [
-        TableForm(),
-        TableForm(time_columns=["time"], number_columns=["c*"]),
-        TableForm(number_columns=["*"]),
+        TableOptions(),
+        TableOptions(time_columns=["time"], number_columns=["c*"]),
+        TableOptions(number_columns=["*"]),
     ]
     stored = 0
     for _ in range(600):
@@ -419,7 +419,7 @@ def test_a_table_of_words_and_numbers_is_read_whole_or_refused() -> None:
             io.BytesIO("".join(",".join(row) + "\n" for row in (names, *rows)).encode()), lambda _: None
         )
         with suppress(InvalidRequest):
-            assert len(list(read_table_events(lines, TableForm(), NewEvent("t", None), Counter()))) == len(
+            assert len(list(read_table_events(lines, TableOptions(), NewEvent("t", None), Counter()))) == len(
                 rows
             ), rows
             whole += 1

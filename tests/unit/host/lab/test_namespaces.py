@@ -21,7 +21,7 @@ TIMEOUT_S = 5
 SHORT_S = 0.2
 """How long to wait for a datagram that must not arrive."""
 
-REASON = asyncio.run(namespaces.why_not(delays=False))
+REASON = asyncio.run(namespaces.why_unavailable(delays=False))
 pytestmark = pytest.mark.skipif(bool(REASON), reason=f"namespaces are not available: {REASON}")
 
 

@@ -9,14 +9,14 @@ import sys
 
 import pytest
 
-from shoal_host.lab.node import DetouringLoop, detour
+from shoal_host.lab.node import RedirectingLoop, parse_redirect
 
 
 def test_a_detour_is_two_addresses() -> None:
-    assert detour("127.0.0.1:1=[::1]:2") == (("127.0.0.1", 1), ("::1", 2))
+    assert parse_redirect("127.0.0.1:1=[::1]:2") == (("127.0.0.1", 1), ("::1", 2))
     for text in ("127.0.0.1:1", "127.0.0.1:1=nonsense"):
         with pytest.raises(ValueError, match="HOST:PORT"):
-            detour(text)
+            parse_redirect(text)
 
 
 async def echo(reader, writer) -> None:
@@ -38,15 +38,15 @@ def test_only_the_listed_addresses_are_redirected() -> None:
         server = await asyncio.start_server(echo, "127.0.0.1", 0)
         real = server.sockets[0].getsockname()
         loop = asyncio.get_running_loop()
-        assert isinstance(loop, DetouringLoop)
-        loop._detours = {("127.0.0.1", 1): real}
+        assert isinstance(loop, RedirectingLoop)
+        loop._redirects = {("127.0.0.1", 1): real}
         assert await round_trip(("127.0.0.1", 1)) == b"who"
         assert await round_trip(real) == b"who"
         with pytest.raises(ConnectionRefusedError):
             await round_trip(("127.0.0.1", 2))
         server.close()
 
-    with asyncio.Runner(loop_factory=lambda: DetouringLoop({})) as runner:
+    with asyncio.Runner(loop_factory=lambda: RedirectingLoop({})) as runner:
         runner.run(run())
 
 
@@ -65,7 +65,7 @@ def test_redirected_tls_connections_keep_the_original_server_name(monkeypatch) -
             with pytest.raises(ConnectionRefusedError):
                 await asyncio.open_connection("127.0.0.1", 1, ssl=context, server_hostname=name)
 
-    with asyncio.Runner(loop_factory=lambda: DetouringLoop({("127.0.0.1", 1): ("127.0.0.1", 9)})) as runner:
+    with asyncio.Runner(loop_factory=lambda: RedirectingLoop({("127.0.0.1", 1): ("127.0.0.1", 9)})) as runner:
         runner.run(run())
     assert names == [("127.0.0.1", 9, "127.0.0.1"), ("127.0.0.1", 9, "n2")]
 

@@ -194,8 +194,8 @@ async def three_nodes():
 
         async def dial(source, target):
             options = network.node_options(source)
-            detours = dict(option.split("=") for option in options[1::2])
-            return await asyncio.open_connection(*split_address(detours[peers[target]]))
+            redirects = dict(option.split("=") for option in options[1::2])
+            return await asyncio.open_connection(*split_address(redirects[peers[target]]))
 
         try:
             yield network, dial
@@ -209,8 +209,8 @@ async def test_each_node_gets_a_detour_to_each_other() -> None:
             options = network.node_options(number)
             assert options[::2] == ["--dial"] * 2
             assert network.host(number) == "127.0.0.1"
-        detours = {text.split("=")[1] for number in range(3) for text in network.node_options(number)[1::2]}
-        assert len(detours) == 6
+        redirects = {text.split("=")[1] for number in range(3) for text in network.node_options(number)[1::2]}
+        assert len(redirects) == 6
 
 
 async def test_a_one_way_cut_is_one_way_whoever_dialled() -> None:

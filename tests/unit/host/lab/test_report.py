@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import ConfigError
-from shoal_host.lab.recorder import Began, FaultRecord, Found, Kept, OperationRecord, Recorder, read_lines
+from shoal_host.lab.recorder import (
+    FaultRecord,
+    FinalEventRecord,
+    OperationRecord,
+    Recorder,
+    RunRecord,
+    ViolationRecord,
+    read_lines,
+)
 from shoal_host.lab.report import evaluate, fields
 from tests.support.fixtures.histories import append, conflict, read_all, stored
 
@@ -22,11 +30,11 @@ def lines(nodes=3, faults=("kill",), *, acks_s=(1, 2, 4, 7), stays=((3, 5, 8),))
         append(n, round((at - 0.5) * SECOND), round(at * SECOND), events[n]) for n, at in enumerate(acks_s)
     ]
     return [
-        Began(7, nodes, 10, tuple(faults), "proxies"),
+        RunRecord(7, nodes, 10, tuple(faults), "proxies"),
         FaultRecord("none", "", ("none",), 0, 3 * SECOND, 3 * SECOND),
         *(FaultRecord("kill", "n1", ("kill",), *(at * SECOND for at in stay)) for stay in stays),
         *map(OperationRecord, appends),
-        *map(Kept, stored(*events)),
+        *map(FinalEventRecord, stored(*events)),
     ]
 
 
@@ -87,17 +95,19 @@ def test_simultaneous_faults_do_not_count_towards_the_longest_gap() -> None:
 
 
 def test_violations_from_the_run_and_from_the_checkers_are_reported() -> None:
-    run = [line for line in lines() if not (isinstance(line, Kept) and line.event.event_id == "e3")]
-    died, lost = evaluate([*run, Found("n2 ended by itself")]).violations
+    run = [
+        line for line in lines() if not (isinstance(line, FinalEventRecord) and line.event.event_id == "e3")
+    ]
+    died, lost = evaluate([*run, ViolationRecord("n2 ended by itself")]).violations
     assert died == "n2 ended by itself"
     assert "event e3" in lost
-    assert not fields(evaluate([*run, Found("x")]))["ok"]
+    assert not fields(evaluate([*run, ViolationRecord("x")]))["ok"]
     assert fields(evaluate(lines()))["ok"]
 
 
 def test_an_aborted_run_reports_only_the_fatal_error() -> None:
-    run = [line for line in lines(stays=()) if not isinstance(line, Kept)]
-    assert evaluate([*run, Found("n1 is gone", fatal=True)]).violations == ["n1 is gone"]
+    run = [line for line in lines(stays=()) if not isinstance(line, FinalEventRecord)]
+    assert evaluate([*run, ViolationRecord("n1 is gone", fatal=True)]).violations == ["n1 is gone"]
 
 
 def test_outcomes_are_counted_by_kind_and_error() -> None:
@@ -115,7 +125,7 @@ def test_outcomes_are_counted_by_kind_and_error() -> None:
 
 def test_lines_are_read_back_as_they_were_recorded(tmp_path) -> None:
     times = iter(range(10, 1000, 5))
-    run = [*lines(), Found("x")]
+    run = [*lines(), ViolationRecord("x")]
     with Recorder(tmp_path / "h", monotonic_ns=lambda: next(times) * 1000) as recorder:
         assert [recorder.now_us(), recorder.now_us()] == [5, 10]
         assert [recorder.number(), recorder.number()] == [1, 2]

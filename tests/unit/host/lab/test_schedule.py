@@ -9,15 +9,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import ConfigError
-from shoal_host.lab.schedule import BETWEEN_NODES, JETSTREAM_KINDS, KINDS, Fault, choose_kinds, plan
+from shoal_host.lab.schedule import JETSTREAM_KINDS, KINDS, NETWORK_KINDS, Fault, choose_kinds, make_schedule
 
 
 @given(st.integers(0, 2**32), st.integers(1, 9), st.floats(30, 900), st.booleans())
 def test_every_kind_is_scheduled_and_nothing_overlaps(seed, nodes, seconds, jetstream) -> None:
     kinds = choose_kinds((), nodes, jetstream=jetstream)
     seconds += 6 * jetstream
-    episodes = plan(seed, nodes, seconds, kinds)
-    assert episodes == plan(seed, nodes, seconds, kinds)
+    episodes = make_schedule(seed, nodes, seconds, kinds)
+    assert episodes == make_schedule(seed, nodes, seconds, kinds)
     faults = [fault for episode in episodes for fault in episode.faults]
     assert {fault.kind for fault in faults} == set(kinds)
     assert all(fault.target is None or 0 <= fault.target < nodes for fault in faults)
@@ -30,7 +30,7 @@ def test_every_kind_is_scheduled_and_nothing_overlaps(seed, nodes, seconds, jets
 
 @given(st.integers(0, 2**32))
 def test_two_at_once_are_different_faults_of_different_nodes(seed) -> None:
-    doubles = [episode.faults for episode in plan(seed, 3, 600, KINDS) if len(episode.faults) > 1]
+    doubles = [episode.faults for episode in make_schedule(seed, 3, 600, KINDS) if len(episode.faults) > 1]
     assert doubles
     for one, other in doubles:
         assert one.kind != other.kind
@@ -39,11 +39,11 @@ def test_two_at_once_are_different_faults_of_different_nodes(seed) -> None:
 
 
 def test_seeds_differ() -> None:
-    assert plan(1, 3, 60, KINDS) != plan(2, 3, 60, KINDS)
+    assert make_schedule(1, 3, 60, KINDS) != make_schedule(2, 3, 60, KINDS)
 
 
 def test_the_leader_is_hit_and_others_too() -> None:
-    targets = {fault.target for episode in plan(1, 3, 900, KINDS) for fault in episode.faults}
+    targets = {fault.target for episode in make_schedule(1, 3, 900, KINDS) for fault in episode.faults}
     assert targets == {None, 0, 1, 2}
 
 
@@ -52,7 +52,7 @@ def test_one_node_on_jetstream_gets_every_fault() -> None:
 
 
 def test_a_failover_is_demanded_only_while_a_single_nats_server_is_faulty() -> None:
-    episodes = plan(1, 3, 3_600, JETSTREAM_KINDS)
+    episodes = make_schedule(1, 3, 3_600, JETSTREAM_KINDS)
     demanding = [each.faults for each in episodes if any(fault.until_failover for fault in each.faults)]
     assert {tuple(fault.kind for fault in faults) for faults in demanding} == {
         ("nats-kill",),
@@ -61,7 +61,7 @@ def test_a_failover_is_demanded_only_while_a_single_nats_server_is_faulty() -> N
 
 
 def test_one_node_has_no_network() -> None:
-    assert set(choose_kinds((), 1)) == set(KINDS) - BETWEEN_NODES
+    assert set(choose_kinds((), 1)) == set(KINDS) - NETWORK_KINDS
     assert choose_kinds((), 3) == KINDS
     assert choose_kinds(("pause", "kill"), 1) == ("kill", "pause")
 
@@ -77,8 +77,8 @@ def test_unknown_or_inapplicable_faults_are_refused(wanted, nodes, advice) -> No
 
 def test_a_run_too_short_for_its_faults_is_refused() -> None:
     with pytest.raises(ConfigError, match="7 kinds of faults need at least 0"):
-        plan(1, 3, 20, KINDS)
-    assert plan(1, 3, 0.39 * 60, KINDS)
+        make_schedule(1, 3, 20, KINDS)
+    assert make_schedule(1, 3, 0.39 * 60, KINDS)
 
 
 @pytest.mark.parametrize(
