@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack, get_type_hints
 
 import msgspec
 from aiohttp import web
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from shoal.http.protocol.context import Call
 
 Q = TypeVar("Q", bound=msgspec.Struct)
+H = TypeVar("H", bound=Callable[..., Awaitable[web.StreamResponse]])
 
 STORE_PATH: Final = "/v1/stores/{store}"
 DEFAULT_PATH: Final = "/v1"
@@ -91,6 +92,50 @@ class Route(Generic[Q]):
     def paths(self) -> tuple[str, ...]:
         """The paths at which the route is served."""
         return (DEFAULT_PATH + self.path, STORE_PATH + self.path) if self.of_store else (self.path,)
+
+
+class RouteOptions(TypedDict, total=False):
+    """The optional fields of a `Route`."""
+
+    problems: tuple[type[ShoalError], ...]
+    headers: tuple[str, ...]
+    of_store: bool
+    all_streams: bool
+    by_leader: bool
+    explain_refusal: Callable[[Call, bytes], None]
+
+
+class RouteTable(list[Route[Any]]):
+    """The routes of one module. `defaults` apply to each route that does not override them."""
+
+    def __init__(self, **defaults: Unpack[RouteOptions]) -> None:
+        super().__init__()
+        self._defaults = defaults
+
+    def add(
+        self,
+        method: str,
+        path: str,
+        role: Role | None,
+        summary: str,
+        responses: Response | Mapping[int, Response],
+        body: Body | None = None,
+        **options: Unpack[RouteOptions],
+    ) -> Callable[[H], H]:
+        """Return a decorator that adds a route for a handler.
+
+        The type of the handler's argument `query` declares the query parameters. A single `Response` has the status
+        200, or 204 if it has no body.
+        """
+        if isinstance(responses, Response):
+            responses = {204 if responses.body is None else 200: responses}
+
+        def decorate(handler: H) -> H:
+            query, settings = get_type_hints(handler)["query"], self._defaults | options
+            self.append(Route(method, path, handler, query, role, summary, responses, body, **settings))
+            return handler
+
+        return decorate
 
 
 @dataclass(slots=True)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -14,15 +13,13 @@ from shoal.errors import InvalidRequest, NotFound
 from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 
+_ONE: Final = "/alarms/{name}"
+_ALARM: Final = Response("The alarm", Alarm)
 
-async def put(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Create or replace an alarm."""
-    rule = await call.decoded(AlarmRule, call.context.limits)
-    alarms = await _alarms(call)
-    return call.respond(await alarms.set(call.ids["name"], rule))
+ROUTES: Final = RouteTable(problems=(NotFound,), all_streams=True, by_leader=True)
 
 
 def _explain_refusal(call: Call, body: bytes) -> None:
@@ -35,18 +32,37 @@ def _explain_refusal(call: Call, body: bytes) -> None:
         check_level_2(rule.condition)
 
 
+@ROUTES.add(
+    "PUT",
+    _ONE,
+    "admin",
+    "Create or replace an alarm",
+    _ALARM,
+    Body(AlarmRule),
+    explain_refusal=_explain_refusal,
+)
+async def put(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Create or replace an alarm."""
+    rule = await call.decoded(AlarmRule, call.context.limits)
+    alarms = await _alarms(call)
+    return call.respond(await alarms.set(call.ids["name"], rule))
+
+
+@ROUTES.add("GET", _ONE, "read", "Get an alarm", _ALARM)
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with an alarm's rule and its current state."""
     alarms = await _alarms(call)
     return call.respond_with_data(alarms.get(call.ids["name"]).view())
 
 
+@ROUTES.add("GET", "/alarms", "read", "List alarms", Response("The alarms", AlarmList))
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Return all alarms."""
     alarms = await _alarms(call)
     return call.respond_with_data(alarms.list())
 
 
+@ROUTES.add("DELETE", _ONE, "admin", "Delete an alarm", Response("It is deleted"))
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
     """Delete an alarm."""
     alarms = await _alarms(call)
@@ -54,6 +70,13 @@ async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
     return web.Response(status=204)
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/test",
+    "admin",
+    "Send a test notification",
+    Response("The result for each notification target", AlarmTest),
+)
 async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
     """Send a test notification to each of an alarm's targets (webhook, MQTT topic or mail server)."""
     if await call.body():
@@ -68,36 +91,3 @@ async def _alarms(call: Call) -> StoreAlarms:
     # A partitioned leader must not report stale state, such as that no alarm is firing.
     await call.store.read_barrier(None)
     return await call.context.alarms.of(call.store_name)
-
-
-_ONE: Final = "/alarms/{name}"
-_ALARM: Final = {200: Response("The alarm", Alarm)}
-_route: Final = partial(Route, problems=(NotFound,), all_streams=True, by_leader=True)
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    _route(
-        "GET", "/alarms", listing, NoQuery, "read", "List alarms", {200: Response("The alarms", AlarmList)}
-    ),
-    _route(
-        "PUT",
-        _ONE,
-        put,
-        NoQuery,
-        "admin",
-        "Create or replace an alarm",
-        _ALARM,
-        Body(AlarmRule),
-        explain_refusal=_explain_refusal,
-    ),
-    _route("GET", _ONE, show, NoQuery, "read", "Get an alarm", _ALARM),
-    _route("DELETE", _ONE, remove, NoQuery, "admin", "Delete an alarm", {204: Response("It is deleted")}),
-    _route(
-        "POST",
-        f"{_ONE}/test",
-        send_test,
-        NoQuery,
-        "admin",
-        "Send a test notification",
-        {200: Response("The result for each notification target", AlarmTest)},
-    ),
-)

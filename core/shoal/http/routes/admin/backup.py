@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import aclosing
 from itertools import islice
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -14,7 +14,7 @@ from shoal.errors import NoLeader, NoQuorum, ShuttingDown, Timeout, Unavailable
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import ReadConsistency
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 
 
 class BackupQuery(msgspec.Struct, frozen=True):
@@ -29,6 +29,19 @@ class BackupQuery(msgspec.Struct, frozen=True):
     consistency: ReadConsistency = "linearizable"
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/backup",
+    "admin",
+    "Back up all stores",
+    Response("A backup file", bytes, (negotiation.BINARY,)),
+    problems=(NoLeader, NoQuorum, ShuttingDown, Timeout),
+    of_store=False,
+    all_streams=True,
+)
 async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
     """Stream a backup file as it is created. The file ends with a digest, so that truncation is detected."""
     response = await cancellation.run(call, _send(call, query), None)
@@ -53,19 +66,3 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
             await response.write(part)
     await response.write_eof()
     return response
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/v1/backup",
-        backup,
-        BackupQuery,
-        "admin",
-        "Back up all stores",
-        {200: Response("A backup file", bytes, (negotiation.BINARY,))},
-        problems=(NoLeader, NoQuorum, ShuttingDown, Timeout),
-        of_store=False,
-        all_streams=True,
-    ),
-)

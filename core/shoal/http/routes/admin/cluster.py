@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal
 
 import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from shoal.errors import AlreadyExists, NoLeader, NotFound, OutcomeUnknown
+from shoal.errors import AlreadyExists, NoLeader, NotFound, OutcomeUnknown, ShoalError
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, H, Response, RouteTable
 from shoal.model.machine.feature_levels import LevelStatus
 
 _Name = Annotated[str, Meta(min_length=1, max_length=128)]
@@ -128,16 +129,60 @@ class Cluster(msgspec.Struct, frozen=True):
     mode: str = ""
 
 
+_CHANGED: Final = Response("The cluster after the change", Cluster)
+
+ROUTES: Final = RouteTable(of_store=False)
+
+
+def _change(
+    name: str,
+    body: Any,
+    summary: str,
+    *problems: type[ShoalError],
+    by_leader: bool = True,
+    response: Response = _CHANGED,
+) -> Callable[[H], H]:
+    """Return a decorator that adds a route which changes the cluster."""
+    return ROUTES.add(
+        "POST",
+        f"/v1/cluster/{name}",
+        "admin",
+        summary,
+        response,
+        Body(body),
+        problems=(NoLeader, OutcomeUnknown, *problems),
+        all_streams=True,
+        by_leader=by_leader,
+    )
+
+
+@ROUTES.add(
+    "GET",
+    "/v1/cluster",
+    "read",
+    "Get the members and the state of the cluster",
+    Response("The cluster", Cluster),
+)
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the members, the leader, and how many nodes may fail."""
     return _view(call)
 
 
+@ROUTES.add(
+    "GET",
+    "/v1/cluster/progress",
+    "read",
+    "Get the replication progress of each member from the leader",
+    Response("The cluster, as the leader sees it", Cluster),
+    problems=(NoLeader,),
+    by_leader=True,
+)
 async def progress(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the leader's view of the cluster, which includes `match_index` and `lag` of each member."""
     return _view(call)
 
 
+@_change("join", Join, "Add an empty node to the cluster", NotFound, AlreadyExists)
 async def join(call: Call, query: NoQuery) -> web.StreamResponse:
     """Add an empty node."""
     sent = await call.decoded(Join, call.context.limits)
@@ -145,6 +190,7 @@ async def join(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
+@_change("leave", MemberRequest, "Remove a member from the cluster")
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove a member."""
     sent = await call.decoded(MemberRequest, call.context.limits)
@@ -152,6 +198,7 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
+@_change("transfer-leader", Transfer, "Make another member the leader")
 async def transfer_leader(call: Call, query: NoQuery) -> web.StreamResponse:
     """Transfer leadership to the named member, or by default to the most up-to-date member."""
     sent = await call.decoded(Transfer, call.context.limits)
@@ -159,6 +206,7 @@ async def transfer_leader(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
+@_change("promote", MemberRequest, "Turn a learner into a voter")
 async def promote(call: Call, query: NoQuery) -> web.StreamResponse:
     """Turn a learner into a voter."""
     sent = await call.decoded(MemberRequest, call.context.limits)
@@ -166,6 +214,12 @@ async def promote(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
+@_change(
+    "recover",
+    Recover,
+    "Make this node the only voter after a majority of the nodes was destroyed",
+    by_leader=False,
+)
 async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
     """Make this node the only voter after a majority was destroyed. Events that only the other nodes had are lost."""
     sent = await call.decoded(Recover, call.context.limits)
@@ -173,6 +227,7 @@ async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
+@_change("accept", MemberRequest, "Accept a member that has moved to other hardware", by_leader=False)
 async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
     """Approve the move of a member to different hardware. The old board must never run again with its old data."""
     sent = await call.decoded(MemberRequest, call.context.limits)
@@ -180,11 +235,25 @@ async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
+@ROUTES.add(
+    "GET",
+    "/v1/cluster/level",
+    "read",
+    "Get the feature level",
+    Response("The feature level", LevelStatus),
+    by_leader=True,
+)
 async def level(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the active feature level, and the changes that activating the latest level would bring."""
     return call.respond(call.context.node.feature_level.status())
 
 
+@_change(
+    "confirm",
+    Confirm,
+    "Confirm the latest feature level",
+    response=Response("The feature level after the change", LevelStatus),
+)
 async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
     """Activate the latest feature level. Earlier releases can no longer open the data afterwards."""
     sent = await call.decoded(Confirm, call.context.limits)
@@ -195,89 +264,3 @@ async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
 def _view(call: Call) -> web.StreamResponse:
     view = call.context.cluster.view() | {"mode": call.context.config.mode}
     return call.respond(msgspec.convert(view, Cluster))
-
-
-_CHANGED: Final = Response("The cluster after the change", Cluster)
-
-
-def _change(
-    name: str,
-    handler: Any,
-    body: Any,
-    summary: str,
-    *problems: Any,
-    by_leader: bool = True,
-    response: Response = _CHANGED,
-) -> Route[Any]:
-    return Route(
-        "POST",
-        f"/v1/cluster/{name}",
-        handler,
-        NoQuery,
-        "admin",
-        summary,
-        {200: response},
-        body=Body(body),
-        problems=(NoLeader, OutcomeUnknown, *problems),
-        of_store=False,
-        all_streams=True,
-        by_leader=by_leader,
-    )
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/v1/cluster",
-        show,
-        NoQuery,
-        "read",
-        "Get the members and the state of the cluster",
-        {200: Response("The cluster", Cluster)},
-        of_store=False,
-    ),
-    Route(
-        "GET",
-        "/v1/cluster/progress",
-        progress,
-        NoQuery,
-        "read",
-        "Get the replication progress of each member from the leader",
-        {200: Response("The cluster, as the leader sees it", Cluster)},
-        problems=(NoLeader,),
-        of_store=False,
-        by_leader=True,
-    ),
-    Route(
-        "GET",
-        "/v1/cluster/level",
-        level,
-        NoQuery,
-        "read",
-        "Get the feature level",
-        {200: Response("The feature level", LevelStatus)},
-        of_store=False,
-        by_leader=True,
-    ),
-    _change(
-        "confirm",
-        confirm,
-        Confirm,
-        "Confirm the latest feature level",
-        response=Response("The feature level after the change", LevelStatus),
-    ),
-    _change("join", join, Join, "Add an empty node to the cluster", NotFound, AlreadyExists),
-    _change("leave", leave, MemberRequest, "Remove a member from the cluster"),
-    _change("transfer-leader", transfer_leader, Transfer, "Make another member the leader"),
-    _change("promote", promote, MemberRequest, "Turn a learner into a voter"),
-    _change(
-        "accept", accept, MemberRequest, "Accept a member that has moved to other hardware", by_leader=False
-    ),
-    _change(
-        "recover",
-        recover,
-        Recover,
-        "Make this node the only voter after a majority of the nodes was destroyed",
-        by_leader=False,
-    ),
-)

@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.time.event_time import APART_US
 from shoal.model.time.shared_time import BoardTime, TimeSource
 from shoal.store.local import LocalStore
@@ -76,11 +76,24 @@ class ClusterTime(msgspec.Struct, frozen=True):
     events_ahead: list[EventsAhead]
 
 
+ROUTES: Final = RouteTable(of_store=False)
+
+
+@ROUTES.add("GET", "/v1/cluster/time", "read", "Get the time on each node", Response("The time", ClusterTime))
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with each node's time and time source."""
     return call.respond(await _view(call))
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/cluster/time",
+    "admin",
+    "Set the time on nodes that have no time source",
+    Response("The time after the change", ClusterTime),
+    Body(SetTimeRequest),
+    all_streams=True,
+)
 async def set_time(call: Call, query: NoQuery) -> web.StreamResponse:
     """Set the time on this node, which sends it to the others. Nodes with synchronised clocks keep their time."""
     now = await call.decoded(SetTimeRequest, call.context.limits)
@@ -123,29 +136,3 @@ def _on_node(node_id: str, known: BoardTime | None, own: BoardTime) -> TimeOnBoa
         return TimeOnBoard(node_id)
     ahead_ms = round((known.time_us - own.time_us) / 1000)
     return TimeOnBoard(node_id, timestamp(known.time_us), known.source, known.known_by or None, ahead_ms)
-
-
-ROUTES: Final[tuple[Route[NoQuery], ...]] = (
-    Route(
-        "GET",
-        "/v1/cluster/time",
-        show,
-        NoQuery,
-        "read",
-        "Get the time on each node",
-        {200: Response("The time", ClusterTime)},
-        of_store=False,
-    ),
-    Route(
-        "POST",
-        "/v1/cluster/time",
-        set_time,
-        NoQuery,
-        "admin",
-        "Set the time on nodes that have no time source",
-        {200: Response("The time after the change", ClusterTime)},
-        body=Body(SetTimeRequest),
-        of_store=False,
-        all_streams=True,
-    ),
-)

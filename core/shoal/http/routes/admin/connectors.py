@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
@@ -15,7 +14,7 @@ from shoal.connectors.views import Input, InputList, Output, OutputList
 from shoal.errors import InvalidRequest, NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 
 
 class InputBody(InputDefinition, frozen=True):
@@ -47,12 +46,21 @@ def _explain_refusal(call: Call, _body: bytes) -> None:
     check_level(call.context.node.feature_level.status().confirmed)
 
 
-def _routes(kind: Kind, body: type, view: type, views: type) -> tuple[Route[Any], ...]:
+ROUTES: Final = RouteTable(
+    problems=(NotFound,), all_streams=True, by_leader=True, explain_refusal=_explain_refusal
+)
+
+
+def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
+    one, shown = f"/{kind}s/{{name}}", Response(f"The {kind}", view)
+
+    @ROUTES.add("GET", f"/{kind}s", "read", f"List {kind}s", Response(f"The {kind}s", views))
     async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
         """Respond with each definition and its current state."""
         connectors = await _connectors(call)
         return call.respond_with_data(views(await connectors.views(kind)))
 
+    @ROUTES.add("PUT", one, "admin", f"Create or replace an {kind}", shown, Body(body))
     async def put(call: Call, query: NoQuery) -> web.StreamResponse:
         """Save the definition and start the connector, even if the remote system is unreachable now."""
         given: object = await call.decoded(body, call.context.limits)
@@ -60,17 +68,26 @@ def _routes(kind: Kind, body: type, view: type, views: type) -> tuple[Route[Any]
         connectors = await _connectors(call)
         return call.respond(await connectors.set(kind, call.ids["name"], DEFINITIONS[kind](**fields)))
 
+    @ROUTES.add("GET", one, "read", f"Get an {kind}", shown)
     async def show(call: Call, query: NoQuery) -> web.StreamResponse:
         """Respond with the definition and its current state."""
         connectors = await _connectors(call)
         return call.respond_with_data(await connectors.get(kind, call.ids["name"]).view())
 
+    @ROUTES.add("DELETE", one, "admin", f"Delete an {kind}", Response("It is deleted"))
     async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
         """Delete the definition and its progress. Events that were already transferred remain."""
         connectors = await _connectors(call)
         await connectors.remove(kind, call.ids["name"])
         return web.Response(status=204)
 
+    @ROUTES.add(
+        "POST",
+        f"{one}/test",
+        "admin",
+        f"Test the connection of an {kind}",
+        Response("The result", TargetResult),
+    )
     async def test(call: Call, query: NoQuery) -> web.StreamResponse:
         """Connect to the connector's remote system and log in, without transferring anything."""
         if await call.body():
@@ -78,21 +95,6 @@ def _routes(kind: Kind, body: type, view: type, views: type) -> tuple[Route[Any]
         running = (await _connectors(call)).get(kind, call.ids["name"])
         return call.respond(TargetResult(hide_secrets(running.definition.url), await running.test()))
 
-    route = partial(
-        Route, problems=(NotFound,), all_streams=True, by_leader=True, explain_refusal=_explain_refusal
-    )
-    one, shown = f"/{kind}s/{{name}}", {200: Response(f"The {kind}", view)}
-    listed, tested = {200: Response(f"The {kind}s", views)}, {200: Response("The result", TargetResult)}
-    return (
-        route("GET", f"/{kind}s", listing, NoQuery, "read", f"List {kind}s", listed),
-        route("PUT", one, put, NoQuery, "admin", f"Create or replace an {kind}", shown, Body(body)),
-        route("GET", one, show, NoQuery, "read", f"Get an {kind}", shown),
-        route("DELETE", one, remove, NoQuery, "admin", f"Delete an {kind}", {204: Response("It is deleted")}),
-        route("POST", f"{one}/test", test, NoQuery, "admin", f"Test the connection of an {kind}", tested),
-    )
 
-
-ROUTES: Final = (
-    *_routes("input", InputBody, Input, InputList),
-    *_routes("output", OutputBody, Output, OutputList),
-)
+_add_routes("input", InputBody, Input, InputList)
+_add_routes("output", OutputBody, Output, OutputList)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 from shoal.observe.recent_log import LogLine
 from shoal.observe.wear import Wear
 from shoal.security.certificate_summary import CertificateSummary
@@ -56,6 +56,12 @@ class LogLines(msgspec.Struct, frozen=True):
     lines: list[LogLine]
 
 
+ROUTES: Final = RouteTable(of_store=False)
+
+
+@ROUTES.add(
+    "GET", "/v1/access", "read", "Get the token's permissions", Response("The token's rights", Rights)
+)
 async def access(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the token's permissions. On a node without tokens, everybody is an administrator."""
     token = call.access.token
@@ -64,6 +70,14 @@ async def access(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(Rights(token.role, token.streams, token.name or None))
 
 
+@ROUTES.add(
+    "GET",
+    "/v1/board",
+    "read",
+    "Get data size, disk wear and certificates of the board",
+    Response("The board", BoardDetails),
+    all_streams=True,
+)
 async def board(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the size of the data, the wear of the disk, and the certificates in use."""
     config, diagnostics, stats = call.context.config, call.context.diagnostics, call.context.node.stats()
@@ -79,42 +93,14 @@ async def board(call: Call, query: NoQuery) -> web.StreamResponse:
     )
 
 
+@ROUTES.add(
+    "GET",
+    "/v1/log",
+    "admin",
+    "Get the last lines of the log",
+    Response("The lines", LogLines),
+    all_streams=True,
+)
 async def log(call: Call, query: LinesQuery) -> web.StreamResponse:
     """Respond with the process's recent log lines. If `after` is beyond the last line, all retained lines are sent."""
     return call.respond(LogLines(call.context.diagnostics.log.after(query.after)))
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/v1/access",
-        access,
-        NoQuery,
-        "read",
-        "Get the token's permissions",
-        {200: Response("The token's rights", Rights)},
-        of_store=False,
-    ),
-    Route(
-        "GET",
-        "/v1/board",
-        board,
-        NoQuery,
-        "read",
-        "Get data size, disk wear and certificates of the board",
-        {200: Response("The board", BoardDetails)},
-        of_store=False,
-        all_streams=True,
-    ),
-    Route(
-        "GET",
-        "/v1/log",
-        log,
-        LinesQuery,
-        "admin",
-        "Get the last lines of the log",
-        {200: Response("The lines", LogLines)},
-        of_store=False,
-        all_streams=True,
-    ),
-)

@@ -21,7 +21,7 @@ from shoal.http.board_health import BoardClock, Health, read_health
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 from shoal.types import JSON, Limits
 
 
@@ -90,11 +90,27 @@ class Verification(msgspec.Struct, frozen=True):
     subscriptions: int
 
 
+_JSON: Final = (JSON,)
+
+ROUTES: Final = RouteTable(of_store=False)
+
+
+@ROUTES.add(
+    "GET", "/livez", None, "Check that the process is running", Response("The process is running", Alive)
+)
 async def livez(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with success as long as the process is running."""
     return call.respond(Alive("alive", call.context.cluster.peer_port))
 
 
+@ROUTES.add(
+    "GET",
+    "/readyz",
+    None,
+    "Check that the node can serve requests",
+    Response("The node is ready", Ready),
+    problems=(NoLeader, NoQuorum, ShuttingDown, StorageError),
+)
 async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
     """Respond with success if the node can serve requests and the given conditions hold."""
     context = call.context
@@ -113,6 +129,13 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
     return call.respond(Ready("ready", role, lag_ms, bool(info.get("disk_full"))))
 
 
+@ROUTES.add(
+    "GET",
+    "/metrics",
+    "read",
+    "Get metrics for Prometheus",
+    Response("Metrics", str, (negotiation.TEXT, negotiation.OPEN_METRICS)),
+)
 async def metrics(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with metrics for Prometheus. A token that is limited to some streams gets only node metrics."""
     context = call.context
@@ -136,6 +159,9 @@ def _connectors(call: Call) -> list[StoreConnectors]:
     return [] if runner is None or call.access.patterns else runner.running()
 
 
+@ROUTES.add(
+    "GET", "/v1/info", "read", "Get versions, identity and limits of the node", Response("The node", Info)
+)
 async def info(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with versions, identity, limits, stores, and the nodes discovered on the network."""
     context = call.context
@@ -153,6 +179,9 @@ async def info(call: Call, query: NoQuery) -> web.StreamResponse:
     )
 
 
+@ROUTES.add(
+    "GET", "/v1/health", "read", "Get the health of the board", Response("The board's health", Health)
+)
 async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with memory, disk, load, temperatures and clock of the board."""
     clock = BoardClock(**call.context.node.info().get("clock", {}))
@@ -169,6 +198,14 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     )
 
 
+@ROUTES.add(
+    "POST",
+    "/v1/verify",
+    "admin",
+    "Check all stored data for damage",
+    Response("The result, which says whether any data is damaged", Verification),
+    all_streams=True,
+)
 async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
     """Check all stored data against its checksums. Reads and appends continue meanwhile."""
     if await call.body():
@@ -188,65 +225,13 @@ async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
     )
 
 
+@ROUTES.add(
+    "GET",
+    "/openapi.json",
+    None,
+    "Get this document",
+    Response("An OpenAPI 3.1 document", dict[str, Any], _JSON),
+)
 async def openapi(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the OpenAPI document."""
     return web.Response(body=await asyncio.to_thread(call.context.openapi), content_type=JSON)
-
-
-def _route(path: str, handler: Any, summary: str, response: Response, **settings: Any) -> Route[Any]:
-    query = settings.pop("query", NoQuery)
-    role = settings.pop("role", None)
-    return Route("GET", path, handler, query, role, summary, {200: response}, of_store=False, **settings)
-
-
-_JSON: Final = (JSON,)
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    _route("/livez", livez, "Check that the process is running", Response("The process is running", Alive)),
-    _route(
-        "/readyz",
-        readyz,
-        "Check that the node can serve requests",
-        Response("The node is ready", Ready),
-        query=Readiness,
-        problems=(NoLeader, NoQuorum, ShuttingDown, StorageError),
-    ),
-    _route(
-        "/metrics",
-        metrics,
-        "Get metrics for Prometheus",
-        Response("Metrics", str, (negotiation.TEXT, negotiation.OPEN_METRICS)),
-        role="read",
-    ),
-    _route(
-        "/openapi.json",
-        openapi,
-        "Get this document",
-        Response("An OpenAPI 3.1 document", dict[str, Any], _JSON),
-    ),
-    _route(
-        "/v1/info",
-        info,
-        "Get versions, identity and limits of the node",
-        Response("The node", Info),
-        role="read",
-    ),
-    _route(
-        "/v1/health",
-        health,
-        "Get the health of the board",
-        Response("The board's health", Health),
-        role="read",
-    ),
-    Route(
-        "POST",
-        "/v1/verify",
-        verify,
-        NoQuery,
-        "admin",
-        "Check all stored data for damage",
-        {200: Response("The result, which says whether any data is damaged", Verification)},
-        of_store=False,
-        all_streams=True,
-    ),
-)

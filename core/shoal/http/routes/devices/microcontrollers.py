@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from aiohttp import web
 
@@ -18,7 +18,20 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.direct_response import Reply
 from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, Route, RouteTable
+
+_DEVICES: Final = "/v1/mp/devices"
+_DEVICE: Final = _DEVICES + "/{device}"
+_RELEASE: Final = "/v1/mp/releases/{target}"
+_MARK: Final = {200: "The position up to which the device's log is stored, with a signature"}
+_ONE: Final = Response("The microcontroller", RegisteredDevice)
+_ALL: Final = Response("The microcontrollers", RegisteredDevices)
+_ROTATION: Final = Response("The rotation is in progress", KeyRotation)
+_OFFERED: Final = Response("The release", OfferedRelease)
+_GONE: Final = Response("It is removed")
+_FILES: Final = Body(SignedRelease, max_bytes=2 * FILES_BYTES)
+
+ROUTES: Final = RouteTable(problems=(NotFound, DiskFull), of_store=False, all_streams=True, by_leader=True)
 
 
 async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResponse:
@@ -32,6 +45,15 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
     return Reply(409 if contradicted else 200, signed, {"Content-Type": BINARY})
 
 
+@ROUTES.add(
+    "PUT",
+    _DEVICE,
+    "admin",
+    "Register a microcontroller",
+    _ONE,
+    Body(DeviceRegistration),
+    problems=(NotFound, AlreadyExists),
+)
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     """Register a microcontroller, or change its streams and its target (which selects the release that it gets)."""
     name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration, call.context.limits)
@@ -42,12 +64,14 @@ async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(await fleet.view(name, await fleet.registry.get(name)))
 
 
+@ROUTES.add("GET", _DEVICE, "admin", "Get a microcontroller", _ONE)
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with a device."""
     name, fleet = _name(call, "device"), await _current_fleet(call)
     return call.respond(await fleet.view(name, await fleet.registry.get(name)))
 
 
+@ROUTES.add("GET", _DEVICES, "admin", "List microcontrollers", _ALL)
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with all devices."""
     fleet = await _current_fleet(call)
@@ -56,6 +80,7 @@ async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(RegisteredDevices(views, registered.problem))
 
 
+@ROUTES.add("DELETE", _DEVICE, "admin", "Revoke a microcontroller", _GONE)
 async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove a device and its key."""
     fleet = await _current_fleet(call)
@@ -63,6 +88,7 @@ async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:
     return web.Response(status=204)
 
 
+@ROUTES.add("POST", f"{_DEVICE}/rotate", "admin", "Rotate a microcontroller's key", _ROTATION)
 async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
     """Begin a key rotation for a microcontroller, and respond with the new key."""
     if await call.body():
@@ -72,6 +98,15 @@ async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(KeyRotation(keys.key.hex(), keys.salt.hex()), headers={"Cache-Control": "no-store"})
 
 
+@ROUTES.add(
+    "PUT",
+    _RELEASE,
+    "admin",
+    "Offer an application release to microcontrollers",
+    _OFFERED,
+    _FILES,
+    problems=(NotFound, AlreadyExists),
+)
 async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
     """Offer an application release to all microcontrollers that are registered with this `target`."""
     target, release = _name(call, "target"), await call.decoded(SignedRelease, call.context.limits)
@@ -79,12 +114,14 @@ async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(OfferedRelease(target, await fleet.releases.publish(target, release)))
 
 
+@ROUTES.add("GET", _RELEASE, "admin", "Get the offered release", _OFFERED)
 async def show_release(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the application version that is offered to the microcontrollers with this `target`."""
     target, fleet = _name(call, "target"), await _current_fleet(call)
     return call.respond(OfferedRelease(target, await fleet.releases.require_version(target)))
 
 
+@ROUTES.add("DELETE", _RELEASE, "admin", "Withdraw a release", _GONE)
 async def withdraw(call: Call, query: NoQuery) -> web.StreamResponse:
     """Stop offering an application release to the microcontrollers that are registered with this `target`."""
     fleet = await _current_fleet(call)
@@ -132,45 +169,15 @@ def _device_route(action: Action, summary: str, responses: dict[int, str]) -> Ro
     )
 
 
-_DEVICES: Final = "/v1/mp/devices"
-_DEVICE: Final = _DEVICES + "/{device}"
-_RELEASE: Final = "/v1/mp/releases/{target}"
-_MARK: Final = {200: "The position up to which the device's log is stored, with a signature"}
-_ONE: Final = {200: Response("The microcontroller", RegisteredDevice)}
-_ALL: Final = {200: Response("The microcontrollers", RegisteredDevices)}
-_ROTATION: Final = {200: Response("The rotation is in progress", KeyRotation)}
-_OFFERED: Final = {200: Response("The release", OfferedRelease)}
-_GONE: Final = {204: Response("It is removed")}
-_FILES: Final = Body(SignedRelease, max_bytes=2 * FILES_BYTES)
-_route: Final = partial(
-    Route, problems=(NotFound, DiskFull), of_store=False, all_streams=True, by_leader=True
-)
-_put: Final = partial(_route, "PUT", problems=(NotFound, AlreadyExists))
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    _device_route("hello", "Get the position up to which a microcontroller's log is stored", _MARK),
-    _device_route(
-        "events",
-        "Store records of a microcontroller",
-        _MARK | {409: "The records conflict with the stored log, which ends at the position in the response"},
-    ),
-    _device_route("file", "Download a part of an application release", {200: "The signed part"}),
-    _route("GET", _DEVICES, listing, NoQuery, "admin", "List microcontrollers", _ALL),
-    _put(_DEVICE, register, NoQuery, "admin", "Register a microcontroller", _ONE, Body(DeviceRegistration)),
-    _route("GET", _DEVICE, show, NoQuery, "admin", "Get a microcontroller", _ONE),
-    _route("DELETE", _DEVICE, revoke, NoQuery, "admin", "Revoke a microcontroller", _GONE),
-    _route(
-        "POST", f"{_DEVICE}/rotate", rotate, NoQuery, "admin", "Rotate a microcontroller's key", _ROTATION
-    ),
-    _put(
-        _RELEASE,
-        publish,
-        NoQuery,
-        "admin",
-        "Offer an application release to microcontrollers",
-        _OFFERED,
-        _FILES,
-    ),
-    _route("GET", _RELEASE, show_release, NoQuery, "admin", "Get the offered release", _OFFERED),
-    _route("DELETE", _RELEASE, withdraw, NoQuery, "admin", "Withdraw a release", _GONE),
+ROUTES.extend(
+    [
+        _device_route("hello", "Get the position up to which a microcontroller's log is stored", _MARK),
+        _device_route(
+            "events",
+            "Store records of a microcontroller",
+            _MARK
+            | {409: "The records conflict with the stored log, which ends at the position in the response"},
+        ),
+        _device_route("file", "Download a part of an application release", {200: "The signed part"}),
+    ]
 )

@@ -15,18 +15,35 @@ from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import BINARY
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 from shoal.types import JSON
 
 _PACKAGE: Final = "shoal_mp"
 
 
+ROUTES: Final = RouteTable(of_store=False, problems=(NotFound,))
+
+
+@ROUTES.add(
+    "GET",
+    "/mip/package.json",
+    None,
+    "List the files of the client for microcontrollers",
+    Response("A package for mip", dict[str, Any], (JSON,)),
+)
 async def package(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the package's file list. Each file's URL is relative to the URL of the list."""
     urls = [(f"{_PACKAGE}/{name}", name) for name in await asyncio.to_thread(_sources)]
     return call.respond({"v": 1, "version": shoal.__version__, "urls": urls})
 
 
+@ROUTES.add(
+    "GET",
+    "/mip/{file}",
+    None,
+    "Get a file of the client for microcontrollers",
+    Response("The source", bytes, (BINARY,)),
+)
 async def source(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with one file."""
     content = (await asyncio.to_thread(_sources)).get(call.ids["file"])
@@ -41,29 +58,3 @@ def _sources() -> dict[str, bytes]:
     if spec is None or spec.origin is None or not spec.origin.endswith(".py"):
         raise NotFound(f"this board does not have the sources of {_PACKAGE}: use `shoal mp deploy` instead")
     return {file.name: file.read_bytes() for file in sorted(Path(spec.origin).parent.glob("*.py"))}
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/mip/package.json",
-        package,
-        NoQuery,
-        None,
-        "List the files of the client for microcontrollers",
-        {200: Response("A package for mip", dict[str, Any], (JSON,))},
-        problems=(NotFound,),
-        of_store=False,
-    ),
-    Route(
-        "GET",
-        "/mip/{file}",
-        source,
-        NoQuery,
-        None,
-        "Get a file of the client for microcontrollers",
-        {200: Response("The source", bytes, (BINARY,))},
-        problems=(NotFound,),
-        of_store=False,
-    ),
-)

@@ -32,7 +32,7 @@ from shoal.http.protocol.bodies import LARGE_BYTES
 from shoal.http.protocol.context import HISTORY, Call, Context
 from shoal.http.protocol.direct_response import Reply
 from shoal.http.protocol.params import ExpectedVersion, Position, ReuseIds, SkipKnown, Text
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.events import QueryItems
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.model.encoding.names import check_writable_stream_id
@@ -168,6 +168,26 @@ _Sent = Sequence[SentEvent | SentValue]
 _Writes = SentWrites[SentEvent] | SentWrites[SentValue]
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "POST",
+    "/streams/{stream_id}",
+    "append",
+    "Append events to a stream",
+    {
+        201: Response("The events are stored durably", responses.Appended, headers=("ETag", "Location")),
+        200: Response(
+            "Nothing new was stored: the events were already stored, or the request had none",
+            responses.Appended,
+            headers=("ETag",),
+        ),
+    },
+    Body(list[SentEvent] | SentEvents[SentEvent]),
+    problems=_CONFLICTS,
+    headers=(preconditions.MATCH, preconditions.NONE_MATCH),
+)
 async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     """Append the events in the request body atomically."""
     context, stream_id = call.context, call.stream_id
@@ -231,6 +251,21 @@ async def _outcome(
     return 201, headers, result
 
 
+@ROUTES.add(
+    "POST",
+    "/append",
+    "append",
+    "Append events to several streams at once",
+    {
+        201: Response("The events are stored durably", responses.AppendedToMany),
+        200: Response(
+            "Nothing new was stored: the events were already stored, or the request had none",
+            responses.AppendedToMany,
+        ),
+    },
+    Body(SentWrites[SentEvent]),
+    problems=(*_CONFLICTS, ConditionFailed),
+)
 async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
     """Append to several streams if the condition holds. Either all events are stored, or none."""
     context, access = call.context, call.access
@@ -419,43 +454,3 @@ def _given_once(name: str, in_query: int | None, in_body: int | None) -> int | N
     if in_query is not None and in_body is not None:
         raise InvalidRequest(f"{name} is given twice: in the query and the body", pointer=name)
     return in_body if in_query is None else in_query
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "POST",
-        "/streams/{stream_id}",
-        append,
-        AppendQuery,
-        "append",
-        "Append events to a stream",
-        {
-            201: Response("The events are stored durably", responses.Appended, headers=("ETag", "Location")),
-            200: Response(
-                "Nothing new was stored: the events were already stored, or the request had none",
-                responses.Appended,
-                headers=("ETag",),
-            ),
-        },
-        Body(list[SentEvent] | SentEvents[SentEvent]),
-        _CONFLICTS,
-        (preconditions.MATCH, preconditions.NONE_MATCH),
-    ),
-    Route(
-        "POST",
-        "/append",
-        append_many,
-        AppendManyQuery,
-        "append",
-        "Append events to several streams at once",
-        {
-            201: Response("The events are stored durably", responses.AppendedToMany),
-            200: Response(
-                "Nothing new was stored: the events were already stored, or the request had none",
-                responses.AppendedToMany,
-            ),
-        },
-        Body(SentWrites[SentEvent]),
-        (*_CONFLICTS, ConditionFailed),
-    ),
-)

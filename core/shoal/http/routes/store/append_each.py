@@ -17,7 +17,7 @@ from shoal.http.formats import responses
 from shoal.http.protocol import bodies, negotiation, preconditions, problems
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import ExpectedVersion, NoQuery, ReuseIds, SkipKnown, Text
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.append import SentEvent, propose_all
 from shoal.model.encoding.names import check_writable_stream_id
 from shoal.model.encoding.strict_json import check_json
@@ -60,6 +60,18 @@ class AppendOutcomes(msgspec.Struct, frozen=True):
     outcomes: list[AppendOutcome]
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "POST",
+    "/appends",
+    "append",
+    "Send independent appends in one request",
+    Response("Each append has its own outcome, which may be a failure", AppendOutcomes, (JSON,)),
+    Body(SentAppends, (JSON,)),
+    problems=(BodyTooLarge,),
+)
 async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
     """Run independent appends. The status is 200 even if some of them fail."""
     appends, store = await _read(call), call.store
@@ -132,18 +144,3 @@ def _failed(call: Call, sent: SentAppend, error: ShoalError) -> AppendOutcome:
     if status == 500:
         _log.error("an append to %r failed", sent.stream_id, exc_info=error)
     return AppendOutcome(problem=msgspec.json.decode(problems.encode(error)))
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "POST",
-        "/appends",
-        append_each,
-        NoQuery,
-        "append",
-        "Send independent appends in one request",
-        {200: Response("Each append has its own outcome, which may be a failure", AppendOutcomes, (JSON,))},
-        Body(SentAppends, (JSON,)),
-        (BodyTooLarge,),
-    ),
-)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from aiohttp import web
@@ -14,7 +14,7 @@ from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, Paced
 from shoal.http.protocol.params import Position, ReadQuery, Text
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model import event_json
 from shoal.model.encoding.names import check_stream_id
 from shoal.store.common.causation_diagrams import to_dot, to_mermaid
@@ -107,6 +107,11 @@ class CausationGraph(_Outcome, frozen=True):
     root: str
 
 
+_PAGE: Final = Response("A page of events", RelatedEvents)
+
+ROUTES: Final = RouteTable(problems=_PROBLEMS)
+
+
 def _causation(call: Call, stream_id: str | None = None) -> LocalCausation:
     """Return the store's causation as the token may see it. Raises Forbidden and InvalidRequest."""
     if stream_id is not None:
@@ -125,24 +130,40 @@ def _respond_with_page(call: Call, page: Page) -> web.StreamResponse:
     return call.respond_with_data(RelatedEvents(events, after, truncated=after is not None))
 
 
+@ROUTES.add(
+    "GET",
+    "/events/{event_id}/cause",
+    "read",
+    "Find the event that caused an event",
+    Response("The cause", EventInTrace),
+)
 async def cause(call: Call, query: CauseRead) -> web.StreamResponse:
     """Respond with the cause of an event."""
     found = await _causation(call, query.stream).cause(call.ids["event_id"], query.stream)
     return call.respond_with_data(_traced(call, found))
 
 
+@ROUTES.add("GET", "/events/{event_id}/effects", "read", "Find the events that an event caused", _PAGE)
 async def effects(call: Call, query: EffectsRead) -> web.StreamResponse:
     """Respond with a page of the events that an event caused."""
     read, limit = _causation(call, query.stream).effects_page, min(query.limit, MAX_EVENTS)
     return _respond_with_page(call, await read(call.ids["event_id"], query.stream, query.after, limit))
 
 
+@ROUTES.add("GET", "/correlations/{id}", "read", "Find the events of a correlation", _PAGE, problems=())
 async def correlated(call: Call, query: CorrelationRead) -> web.StreamResponse:
     """Respond with a page of the events of a correlation."""
     read, limit = _causation(call).correlated_page, min(query.limit, MAX_EVENTS)
     return _respond_with_page(call, await read(call.ids["id"], query.after, limit))
 
 
+@ROUTES.add(
+    "GET",
+    "/events/{event_id}/chain",
+    "read",
+    "Read the chain from the root cause to an event",
+    Response("The chain", CausationChain),
+)
 async def chain(call: Call, query: ChainRead) -> web.StreamResponse:
     """Respond with the events from the root cause to an event."""
     found = await _causation(call, query.stream).get_chain(
@@ -152,6 +173,13 @@ async def chain(call: Call, query: ChainRead) -> web.StreamResponse:
     return call.respond_with_data(CausationChain(**fields))
 
 
+@ROUTES.add(
+    "GET",
+    "/events/{event_id}/graph",
+    "read",
+    "Read the graph of an event's causes and effects",
+    Response("The graph", CausationGraph, _GRAPH_MEDIA),
+)
 async def graph(call: Call, query: GraphRead) -> web.StreamResponse:
     """Respond with the graph of an event, as data or as the text of a diagram."""
     if query.format == "json":
@@ -167,36 +195,3 @@ async def graph(call: Call, query: GraphRead) -> web.StreamResponse:
     headers = call.context.reply_headers(call.store) | {"Content-Type": f"{media}; charset=utf-8"}
     body = text.encode()
     return Paced(body, headers) if len(body) > LARGE_BYTES else web.Response(body=body, headers=headers)
-
-
-def _route(path: str, handler: Any, query: type[ReadQuery], summary: str, response: Response) -> Route[Any]:
-    problems = _PROBLEMS if "{event_id}" in path else ()
-    return Route("GET", path, handler, query, "read", summary, {200: response}, problems=problems)
-
-
-_PAGE: Final = Response("A page of events", RelatedEvents)
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    _route(
-        "/events/{event_id}/cause",
-        cause,
-        CauseRead,
-        "Find the event that caused an event",
-        Response("The cause", EventInTrace),
-    ),
-    _route("/events/{event_id}/effects", effects, EffectsRead, "Find the events that an event caused", _PAGE),
-    _route(
-        "/events/{event_id}/chain",
-        chain,
-        ChainRead,
-        "Read the chain from the root cause to an event",
-        Response("The chain", CausationChain),
-    ),
-    _route(
-        "/events/{event_id}/graph",
-        graph,
-        GraphRead,
-        "Read the graph of an event's causes and effects",
-        Response("The graph", CausationGraph, _GRAPH_MEDIA),
-    ),
-    _route("/correlations/{id}", correlated, CorrelationRead, "Find the events of a correlation", _PAGE),
-)

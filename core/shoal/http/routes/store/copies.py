@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from aiohttp import web
 from msgspec import UNSET
@@ -12,7 +12,7 @@ from shoal.http.protocol import bodies
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.append import from_base64
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.model.encoding.names import check_writable_stream_id
@@ -28,6 +28,18 @@ _DEPTH: Final = 3
 """The number of JSON objects and arrays that enclose an event's payload in the request body."""
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "POST",
+    "/copies",
+    "append",
+    "Receive events from another store's output",
+    Response("All events but the refused ones are stored durably", Received, (JSON,)),
+    Body(Copies, (JSON,)),
+    problems=(BodyTooLarge,),
+)
 async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     """Store the events in the order of the list, and skip those whose id their stream already has.
 
@@ -86,18 +98,3 @@ def _propose(sent: CopiedEvent, limits: Limits) -> TimedEvent:
         metadata = bodies.sent_metadata(sent.metadata)
     content = (sent.event_type, data, content_type, metadata, metadata_type, sent.tags)
     return cast("TimedEvent", payload.propose(*content, sent.event_id, b"", limits, sent.occurred_at))
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "POST",
-        "/copies",
-        receive,
-        NoQuery,
-        "append",
-        "Receive events from another store's output",
-        {200: Response("All events but the refused ones are stored durably", Received, (JSON,))},
-        Body(Copies, (JSON,)),
-        (BodyTooLarge,),
-    ),
-)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -12,7 +12,7 @@ from shoal.errors import AlreadyExists
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, ReadQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.store.dashboard import (
     MAX_CHARTS,
     ChartQuery,
@@ -34,6 +34,12 @@ class Dashboard(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     revision: str | None = None
 
 
+_DASHBOARD: Final = Response("The dashboard", Dashboard)
+
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add("GET", "/dashboard", "read", "Get the dashboard", _DASHBOARD)
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the charts. A limited token gets only those whose stream or whole pattern it may read."""
     charts = [each for each in await load_charts(call.store) if _may_see(call.access, each.query)]
@@ -45,27 +51,18 @@ def _may_see(access: Access, query: ChartQuery) -> bool:
     return access.covers(query.stream_pattern or "*") if query.stream is None else access.allows(query.stream)
 
 
+@ROUTES.add(
+    "PUT",
+    "/dashboard",
+    "admin",
+    "Replace the dashboard",
+    _DASHBOARD,
+    Body(Dashboard),
+    problems=(AlreadyExists,),
+    all_streams=True,
+)
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     """Replace all charts."""
     sent = await call.decoded(Dashboard, call.context.limits)
     await save_charts(call.store, sent.charts, sent.revision)
     return call.respond(Dashboard(sent.charts, revision_of(sent.charts)))
-
-
-_DASHBOARD: Final = {200: Response("The dashboard", Dashboard)}
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route("GET", "/dashboard", show, ReadQuery, "read", "Get the dashboard", _DASHBOARD),
-    Route(
-        "PUT",
-        "/dashboard",
-        put,
-        NoQuery,
-        "admin",
-        "Replace the dashboard",
-        _DASHBOARD,
-        Body(Dashboard),
-        problems=(AlreadyExists,),
-        all_streams=True,
-    ),
-)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 from aiohttp import web
@@ -13,7 +13,7 @@ from shoal.http.formats import responses, sse
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Texts, Until, with_plus
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model import event_json
 from shoal.model.encoding.names import check_event_id, check_stream_id
 from shoal.model.reads.query import check_filter, check_query, scoped, without_board_readings
@@ -86,6 +86,17 @@ class SentQuery(QueryItems, frozen=True, forbid_unknown_fields=True):
     limit: PageLimit | None = None
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "GET",
+    "/events",
+    "read",
+    "Read events of all streams in order, or follow them live with `Accept: text/event-stream`",
+    Response("A page of events", responses.AllEvents, _READ_MEDIA),
+    headers=("Last-Event-ID",),
+)
 async def read(call: Call, query: EventsRead) -> web.StreamResponse:
     """Respond with a page of events in the order of positions, or with a live tail."""
     resumed = await sse.last_event_id(call)
@@ -130,6 +141,15 @@ def _check(selection: EventFilter, limits: Limits) -> None:
         ) from error
 
 
+@ROUTES.add(
+    "POST",
+    "/query",
+    "read",
+    "Read the events that match a query",
+    Response("A page of events", responses.AllEvents),
+    Body(SentQuery),
+    problems=(BodyTooLarge,),
+)
 async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     """Respond with the events that a query selects, in the order of positions."""
     limits = call.context.limits
@@ -148,6 +168,14 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     return call.respond_with_data(responses.all_page(page, call.media))
 
 
+@ROUTES.add(
+    "GET",
+    "/events/{event_id}",
+    "read",
+    "Find an event by its id",
+    Response("The event", event_json.RecordedEvent),
+    problems=(NotFound, Ambiguous),
+)
 async def find(call: Call, query: EventById) -> web.StreamResponse:
     """Respond with the event that has the given id."""
     event_id = call.ids["event_id"]
@@ -159,38 +187,3 @@ async def find(call: Call, query: EventById) -> web.StreamResponse:
         event_id, query.stream, consistency="local", patterns=call.access.patterns
     )
     return call.respond_with_data(event_json.event(event, call.media))
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/events",
-        read,
-        EventsRead,
-        "read",
-        "Read events of all streams in order, or follow them live with `Accept: text/event-stream`",
-        {200: Response("A page of events", responses.AllEvents, _READ_MEDIA)},
-        headers=("Last-Event-ID",),
-    ),
-    Route(
-        "GET",
-        "/events/{event_id}",
-        find,
-        EventById,
-        "read",
-        "Find an event by its id",
-        {200: Response("The event", event_json.RecordedEvent)},
-        problems=(NotFound, Ambiguous),
-    ),
-    Route(
-        "POST",
-        "/query",
-        query_events,
-        QueryRead,
-        "read",
-        "Read the events that match a query",
-        {200: Response("A page of events", responses.AllEvents)},
-        Body(SentQuery),
-        (BodyTooLarge,),
-    ),
-)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 
 from aiohttp import web
 from msgspec import Meta
@@ -15,7 +15,7 @@ from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import write_parts
 from shoal.http.protocol.params import ReadQuery, Since, Texts, Until, with_plus
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.events import confined
 from shoal.store.transfer.exporting import Export
 from shoal.types import EventFilter
@@ -45,6 +45,17 @@ class ExportQuery(ReadQuery, frozen=True, kw_only=True):
     until: Until | None = None
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "GET",
+    "/export",
+    "read",
+    "Export events as a file",
+    Response("A file for `shoal import`", bytes, tuple(_MEDIA.values())),
+    problems=(TooBusy, ShuttingDown),
+)
 async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
     """Stream the selected events. After a failure the connection is closed, and the file has no end line."""
     context = call.context
@@ -86,17 +97,3 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
             await write_parts(response, await asyncio.to_thread(writer.encode, items))
     await response.write_eof(writer.end())
     return response
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/export",
-        export,
-        ExportQuery,
-        "read",
-        "Export events as a file",
-        {200: Response("A file for `shoal import`", bytes, tuple(_MEDIA.values()))},
-        problems=(TooBusy, ShuttingDown),
-    ),
-)

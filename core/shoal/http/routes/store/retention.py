@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -11,7 +11,7 @@ from msgspec import Meta
 from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, ReadQuery, Text
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.machine.retention_policies import with_archive
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 
@@ -42,6 +42,21 @@ class PolicyList(msgspec.Struct, frozen=True):
     archives: dict[str, str]
 
 
+_ONE: Final = "/retention/{name}"
+_PLAN: Final = Response("The policy, and what it would remove now", RetentionPlan)
+
+ROUTES: Final = RouteTable(all_streams=True)
+
+
+@ROUTES.add(
+    "PUT",
+    _ONE,
+    "admin",
+    "Create or replace a retention policy",
+    _PLAN,
+    Body(SentPolicy),
+    by_leader=True,  # age limits apply only while the leader's clock is reliable
+)
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create or replace a retention policy.
 
@@ -51,11 +66,13 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
 
 
+@ROUTES.add("GET", _ONE, "admin", "Get a retention policy", _PLAN, problems=(NotFound,), by_leader=True)
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with a policy, including what the policy would remove now."""
     return call.respond_with_data(await call.store.retention.get(call.ids["name"]))
 
 
+@ROUTES.add("GET", "/retention", "admin", "List retention policies", Response("The policies", PolicyList))
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all policies."""
     policies = await call.store.retention.list()
@@ -64,59 +81,15 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     return call.respond_with_data(PolicyList([with_archive(each, None) for each in policies], archives))
 
 
+@ROUTES.add(
+    "DELETE",
+    _ONE,
+    "admin",
+    "Delete a retention policy",
+    Response("The policy is deleted"),
+    problems=(NotFound,),
+)
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
     """Delete a policy."""
     await call.store.retention.remove(call.ids["name"])
     return web.Response(status=204)
-
-
-_ONE: Final = "/retention/{name}"
-_PLAN: Final = {200: Response("The policy, and what it would remove now", RetentionPlan)}
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/retention",
-        listing,
-        ReadQuery,
-        "admin",
-        "List retention policies",
-        {200: Response("The policies", PolicyList)},
-        all_streams=True,
-    ),
-    Route(
-        "PUT",
-        _ONE,
-        put,
-        NoQuery,
-        "admin",
-        "Create or replace a retention policy",
-        _PLAN,
-        Body(SentPolicy),
-        all_streams=True,
-        by_leader=True,  # age limits apply only while the leader's clock is reliable
-    ),
-    Route(
-        "GET",
-        _ONE,
-        show,
-        ReadQuery,
-        "admin",
-        "Get a retention policy",
-        _PLAN,
-        problems=(NotFound,),
-        all_streams=True,
-        by_leader=True,
-    ),
-    Route(
-        "DELETE",
-        _ONE,
-        remove,
-        NoQuery,
-        "admin",
-        "Delete a retention policy",
-        {204: Response("The policy is deleted")},
-        problems=(NotFound,),
-        all_streams=True,
-    ),
-)

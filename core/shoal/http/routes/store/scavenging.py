@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -11,7 +11,7 @@ from msgspec import Meta
 from shoal.errors import Forbidden, StreamNotFound, StreamTombstoned
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, Text, Version
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.retention import ArchiveName
 from shoal.http.routes.store.subscriptions import own_names
 from shoal.types import MAX_VERSION, Scavenged, ScavengedStreams
@@ -68,6 +68,18 @@ class Matching(msgspec.Struct, frozen=True, kw_only=True):
     )
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "POST",
+    "/streams/{stream_id}/scavenge",
+    "admin",
+    "Remove the oldest events of a stream",
+    Response("What was removed, or what a dry run would remove", Scavenged),
+    Body(SentRemoval),
+    problems=(StreamNotFound, StreamTombstoned),
+)
 async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove the oldest events of the stream."""
     sent = await call.decoded(SentRemoval, call.context.limits)
@@ -77,6 +89,14 @@ async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(shown)
 
 
+@ROUTES.add(
+    "POST",
+    "/scavenge",
+    "admin",
+    "Remove the oldest events of many streams",
+    Response("What was removed, or what a dry run would remove", ScavengedStreams),
+    Body(SentRemoval),
+)
 async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
     """Remove the oldest events of the streams that match a pattern. Large removals need several requests."""
     if not call.access.covers(query.pattern):
@@ -106,28 +126,3 @@ async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Sca
         )
         for each in results
     ]
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "POST",
-        "/streams/{stream_id}/scavenge",
-        scavenge,
-        NoQuery,
-        "admin",
-        "Remove the oldest events of a stream",
-        {200: Response("What was removed, or what a dry run would remove", Scavenged)},
-        Body(SentRemoval),
-        problems=(StreamNotFound, StreamTombstoned),
-    ),
-    Route(
-        "POST",
-        "/scavenge",
-        scavenge_matching,
-        Matching,
-        "admin",
-        "Remove the oldest events of many streams",
-        {200: Response("What was removed, or what a dry run would remove", ScavengedStreams)},
-        Body(SentRemoval),
-    ),
-)

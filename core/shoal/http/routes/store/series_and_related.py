@@ -6,7 +6,7 @@ import asyncio
 import csv
 import io
 from collections import defaultdict
-from typing import Annotated, Any, Final, Literal
+from typing import Annotated, Final, Literal
 from urllib.parse import quote
 
 import msgspec
@@ -29,7 +29,7 @@ from shoal.http.protocol.params import (
     Until,
     with_plus,
 )
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
 from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
@@ -166,6 +166,16 @@ class RelatedRead(ReadQuery, frozen=True, kw_only=True):
     direction: Direction = "forward"
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "GET",
+    "/series",
+    "read",
+    "Read a field over time, as minimum, maximum, mean and last value of each interval",
+    Response("One series, or one for each stream", SeriesPoints, (*PLAIN, CSV), ("Link",)),
+)
 async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     """Respond with a field over time."""
     checked = _checked(query, call.context.limits)
@@ -342,6 +352,13 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     return SeriesQuery(query.type, query.stream, fields, since_us, until_us, min(query.points, MAX_POINTS))
 
 
+@ROUTES.add(
+    "GET",
+    "/latest",
+    "read",
+    "List streams with their latest values",
+    Response("A page of streams", LatestStreams, headers=("Link",)),
+)
 async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     """Respond with a page of streams, each with the time of its latest event and its latest values."""
     texts = {
@@ -376,6 +393,13 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     return call.respond_with_data(LatestStreams(found[:limit], following), headers=headers)
 
 
+@ROUTES.add(
+    "GET",
+    "/related",
+    "read",
+    "Find the events with a correlation id or a causation id",
+    Response("A page of events", responses.AllEvents),
+)
 async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
     """Respond with a page of the events that have the given correlation id or causation id."""
     ids = {"correlation_id": query.correlation_id, "causation_id": query.causation_id}
@@ -389,34 +413,3 @@ async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
         given[0], scope, query.after, call.page_limit(query.limit), query.direction
     )
     return call.respond_with_data(responses.all_page(page, call.media))
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/series",
-        series,
-        SeriesRead,
-        "read",
-        "Read a field over time, as minimum, maximum, mean and last value of each interval",
-        {200: Response("One series, or one for each stream", SeriesPoints, (*PLAIN, CSV), ("Link",))},
-    ),
-    Route(
-        "GET",
-        "/latest",
-        latest,
-        LatestRead,
-        "read",
-        "List streams with their latest values",
-        {200: Response("A page of streams", LatestStreams, headers=("Link",))},
-    ),
-    Route(
-        "GET",
-        "/related",
-        related,
-        RelatedRead,
-        "read",
-        "Find the events with a correlation id or a causation id",
-        {200: Response("A page of events", responses.AllEvents)},
-    ),
-)

@@ -15,7 +15,7 @@ from shoal.http.protocol import bodies
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.params import NoQuery, ReadQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model import event_json
 from shoal.model.encoding.names import check_writable_stream_id
 from shoal.model.encoding.values import encode_metadata, encode_value
@@ -40,6 +40,22 @@ class SentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     metadata: dict[str, Any] | None = None
 
 
+_ALL: Final = "/streams/{stream_id}/snapshots"
+_ONE: Final = "/streams/{stream_id}/snapshots/{version}"
+_SAVED: Final = Response("The snapshot", event_json.SavedSnapshot)
+
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "PUT",
+    _ONE,
+    "append",
+    "Save a snapshot",
+    Response("The snapshot is saved"),
+    Body(SentSnapshot),
+    problems=(BodyTooLarge, StreamTombstoned),
+)
 async def save(call: Call, query: NoQuery) -> web.StreamResponse:
     """Save the state at a version. Replaces a snapshot of the same version."""
     limits = call.context.limits
@@ -65,6 +81,16 @@ def _payloads(raw: bytes, content_type: str | None, limits: Limits) -> _Payloads
     return bytes(sent.data), None, metadata, None
 
 
+@ROUTES.add(
+    "GET",
+    _ALL,
+    "read",
+    "List snapshots",
+    Response(
+        "All snapshots. If they take more than `limits.page_bytes`, a 400 error lists their `versions`",
+        responses.SnapshotList,
+    ),
+)
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all snapshots, sorted by version. Raises InvalidRequest if they exceed the page size."""
     _refuse_more_than_a_page(await call.store.snapshots.sizes(call.stream_id), call.context.limits)
@@ -90,87 +116,29 @@ def _refuse_more_than_a_page(sizes: Mapping[int, int], limits: Limits) -> None:
         )
 
 
+@ROUTES.add("GET", f"{_ALL}/latest", "read", "Get the latest snapshot", _SAVED, problems=(NotFound,))
 async def latest(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the snapshot that has the highest version."""
     saved = await call.store.snapshots.load(call.stream_id, consistency="local")
     return call.respond_with_data(event_json.snapshot(saved, call.media))
 
 
+@ROUTES.add("GET", _ONE, "read", "Get a snapshot", _SAVED, problems=(NotFound,))
 async def load(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the snapshot of exactly this version."""
     saved = await call.store.snapshots.load_at(call.stream_id, call.version, consistency="local")
     return call.respond_with_data(event_json.snapshot(saved, call.media))
 
 
+@ROUTES.add("DELETE", _ALL, "append", "Delete all snapshots", Response("The stream has no snapshots"))
 async def delete_all(call: Call, query: NoQuery) -> web.StreamResponse:
     """Delete all snapshots of the stream. Also succeeds if there are none."""
     await call.store.snapshots.delete(call.stream_id)
     return web.Response(status=204)
 
 
+@ROUTES.add("DELETE", _ONE, "append", "Delete a snapshot", Response("The snapshot does not exist any more"))
 async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
     """Delete one snapshot. Also succeeds if it does not exist."""
     await call.store.snapshots.delete_at(call.stream_id, call.version)
     return web.Response(status=204)
-
-
-_ALL: Final = "/streams/{stream_id}/snapshots"
-_ONE: Final = "/streams/{stream_id}/snapshots/{version}"
-_SAVED: Final = Response("The snapshot", event_json.SavedSnapshot)
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "PUT",
-        _ONE,
-        save,
-        NoQuery,
-        "append",
-        "Save a snapshot",
-        {204: Response("The snapshot is saved")},
-        Body(SentSnapshot),
-        (BodyTooLarge, StreamTombstoned),
-    ),
-    Route(
-        "GET",
-        _ALL,
-        listing,
-        ReadQuery,
-        "read",
-        "List snapshots",
-        {
-            200: Response(
-                "All snapshots. If they take more than `limits.page_bytes`, a 400 error lists their `versions`",
-                responses.SnapshotList,
-            )
-        },
-    ),
-    Route(
-        "GET",
-        f"{_ALL}/latest",
-        latest,
-        ReadQuery,
-        "read",
-        "Get the latest snapshot",
-        {200: _SAVED},
-        problems=(NotFound,),
-    ),
-    Route("GET", _ONE, load, ReadQuery, "read", "Get a snapshot", {200: _SAVED}, problems=(NotFound,)),
-    Route(
-        "DELETE",
-        _ALL,
-        delete_all,
-        NoQuery,
-        "append",
-        "Delete all snapshots",
-        {204: Response("The stream has no snapshots")},
-    ),
-    Route(
-        "DELETE",
-        _ONE,
-        delete,
-        NoQuery,
-        "append",
-        "Delete a snapshot",
-        {204: Response("The snapshot does not exist any more")},
-    ),
-)

@@ -27,7 +27,7 @@ from shoal.http.protocol.params import (
     Version,
     with_plus,
 )
-from shoal.http.protocol.routing import Response, Route
+from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model import event_json
 from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
 
@@ -97,6 +97,21 @@ class Folding(ReadQuery, frozen=True, kw_only=True):
     exact: bool = True
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "GET",
+    "/streams/{stream_id}",
+    "read",
+    "Read a stream, or follow it live with `Accept: text/event-stream`",
+    {
+        200: Response("A page of the stream", responses.StreamEvents, _READ_MEDIA, ("ETag", "Link")),
+        304: _NOT_MODIFIED,
+    },
+    problems=_MISSING,
+    headers=(*_CONDITIONS, "Last-Event-ID"),
+)
 async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     """Respond with one page, an NDJSON stream or live server-sent events, depending on `Accept`."""
     resumed = await sse.last_event_id(call)
@@ -145,12 +160,28 @@ def _head_of(call: Call, version: int) -> dict[str, str]:
     return call.context.reply_headers(call.store) | preconditions.page_headers(version) | {"Vary": "Accept"}
 
 
+@ROUTES.add(
+    "GET",
+    "/streams/{stream_id}/{version}",
+    "read",
+    "Read one event of a stream",
+    Response("The event", event_json.RecordedEvent),
+    problems=(*_MISSING, NotFound),
+)
 async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
     """One event by its version."""
     event = await call.store.streams.read_event(call.stream_id, call.version, consistency="local")
     return call.respond_with_data(event_json.event(event, call.media))
 
 
+@ROUTES.add(
+    "GET",
+    "/streams/{stream_id}/version_at",
+    "read",
+    "Find the version that a stream had at a given time",
+    Response("The version, or -1 if the stream had no events yet", responses.Versioned),
+    problems=_MISSING,
+)
 async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
     """The version that the stream had at a given time."""
     at = with_plus(query.at) or ""
@@ -158,6 +189,15 @@ async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
     return call.respond_with_data(responses.Versioned(version))
 
 
+@ROUTES.add(
+    "HEAD",
+    "/streams/{stream_id}",
+    "read",
+    "Get the version of a stream in the `ETag` header",
+    {200: Response("The stream exists", headers=("ETag",)), 304: _NOT_MODIFIED},
+    problems=_MISSING,
+    headers=_CONDITIONS,
+)
 async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the version of the stream as its ETag."""
     if (same := await _not_modified(call)) is not None:
@@ -169,6 +209,13 @@ async def head(call: Call, query: ReadQuery) -> web.StreamResponse:
     return web.Response(headers=_head_of(call, version))
 
 
+@ROUTES.add(
+    "GET",
+    "/streams",
+    "read",
+    "List streams",
+    Response("A page of streams", responses.StreamList, headers=("Link",)),
+)
 async def listing(call: Call, query: StreamListing) -> web.StreamResponse:
     """Respond with a page of stream ids and their versions."""
     limit = call.page_limit(query.limit)
@@ -211,6 +258,15 @@ def _listed(call: Call, query: StreamListing) -> str | None:
     return covering or call.access.confine(query.pattern, "pattern")
 
 
+@ROUTES.add(
+    "DELETE",
+    "/streams/{stream_id}",
+    "admin",
+    "Delete a stream",
+    Response("The stream is deleted, or did not exist"),
+    problems=(WrongExpectedVersion, StreamTombstoned),
+    headers=_CONDITIONS,
+)
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     """Delete the stream. Also succeeds if it does not exist."""
     expected = preconditions.one_expectation(query.expected_version, preconditions.expected_by_header(call))
@@ -218,6 +274,14 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     return web.Response(status=204)
 
 
+@ROUTES.add(
+    "GET",
+    "/streams/{stream_id}/aggregate",
+    "read",
+    "Aggregate a stream, starting from its latest snapshot",
+    Response("The state", responses.Folded),
+    problems=_MISSING,
+)
 async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
     """The stream folded into one state."""
     until = with_plus(query.until)
@@ -238,82 +302,3 @@ def _next_link(call: Call, kept: Mapping[str, Any]) -> str:
         f"{name}={quote(str(value), safe='')}" for name, value in kept.items() if value is not None
     )
     return f'<{call.request.raw_path.partition("?")[0]}?{query}>; rel="next"'
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/streams/{stream_id}",
-        read,
-        StreamRead,
-        "read",
-        "Read a stream, or follow it live with `Accept: text/event-stream`",
-        {
-            200: Response("A page of the stream", responses.StreamEvents, _READ_MEDIA, ("ETag", "Link")),
-            304: _NOT_MODIFIED,
-        },
-        problems=_MISSING,
-        headers=(*_CONDITIONS, "Last-Event-ID"),
-    ),
-    Route(
-        "GET",
-        "/streams/{stream_id}/version_at",
-        version_at,
-        VersionAt,
-        "read",
-        "Find the version that a stream had at a given time",
-        {200: Response("The version, or -1 if the stream had no events yet", responses.Versioned)},
-        problems=_MISSING,
-    ),
-    Route(
-        "HEAD",
-        "/streams/{stream_id}",
-        head,
-        ReadQuery,
-        "read",
-        "Get the version of a stream in the `ETag` header",
-        {200: Response("The stream exists", headers=("ETag",)), 304: _NOT_MODIFIED},
-        problems=_MISSING,
-        headers=_CONDITIONS,
-    ),
-    Route(
-        "DELETE",
-        "/streams/{stream_id}",
-        delete,
-        Deletion,
-        "admin",
-        "Delete a stream",
-        {204: Response("The stream is deleted, or did not exist")},
-        problems=(WrongExpectedVersion, StreamTombstoned),
-        headers=_CONDITIONS,
-    ),
-    Route(
-        "GET",
-        "/streams/{stream_id}/{version}",
-        read_event,
-        ReadQuery,
-        "read",
-        "Read one event of a stream",
-        {200: Response("The event", event_json.RecordedEvent)},
-        problems=(*_MISSING, NotFound),
-    ),
-    Route(
-        "GET",
-        "/streams/{stream_id}/aggregate",
-        aggregate,
-        Folding,
-        "read",
-        "Aggregate a stream, starting from its latest snapshot",
-        {200: Response("The state", responses.Folded)},
-        problems=_MISSING,
-    ),
-    Route(
-        "GET",
-        "/streams",
-        listing,
-        StreamListing,
-        "read",
-        "List streams",
-        {200: Response("A page of streams", responses.StreamList, headers=("Link",))},
-    ),
-)

@@ -5,7 +5,6 @@ A token that is limited to some streams may use only subscriptions of the type `
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -29,16 +28,29 @@ from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import Paced
 from shoal.http.protocol.params import NoQuery, ReadQuery
-from shoal.http.protocol.routing import Body, Q, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.response_json import AllStats, Attended, Checkpoint, Replayed, Skipped
-from shoal.security.tokens import Role
 from shoal.store.api import SubscriptionCheck
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.types import Delivered, SubscriptionStats
 
-Handler = Callable[[Call, Q], Awaitable[web.StreamResponse]]
+_ONE: Final = "/subscriptions/{name}"
+_STORED: Final = Response("The subscription", bodies.StoredSubscription)
+_SETTLED: Final = Response(
+    "The events are acknowledged; this is durable unless `ack_durability` is `lazy`", Checkpoint
+)
+
+ROUTES: Final = RouteTable(problems=(NotFound,))
 
 
+@ROUTES.add(
+    "GET",
+    "/subscriptions",
+    "read",
+    "List subscriptions",
+    Response("All subscriptions that the token may use", bodies.SubscriptionList),
+    problems=(),
+)
 async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with all subscriptions that the token may use."""
     found = await call.store.subscriptions.list()
@@ -46,6 +58,15 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
     return call.respond_with_data(bodies.SubscriptionList(own))
 
 
+@ROUTES.add(
+    "GET",
+    "/subscription-stats",
+    "read",
+    "Get the progress of all subscriptions",
+    Response("The progress of each subscription that the token may use", AllStats),
+    problems=(),
+    by_leader=True,
+)
 async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the progress of all subscriptions that the token may use."""
     subscriptions, own = call.store.subscriptions, await own_names(call)
@@ -54,6 +75,18 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     )
 
 
+@ROUTES.add(
+    "PUT",
+    _ONE,
+    "append",
+    "Create a subscription",
+    {
+        201: Response("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
+        200: Response("It already existed with the same definition", bodies.StoredSubscription),
+    },
+    Body(bodies.SentSubscription),
+    problems=(AlreadyExists, BodyTooLarge),
+)
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a subscription. Also succeeds if it exists with the same definition."""
     sent = await call.decoded(bodies.SentSubscription, call.context.limits)
@@ -72,11 +105,15 @@ async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(bodies.stored(made), status=201 if new else 200, headers=headers)
 
 
+@ROUTES.add("GET", _ONE, "read", "Get a subscription", _STORED)
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """One subscription."""
     return call.respond_with_data(bodies.stored(await (await _own(call)).get(call.subscription)))
 
 
+@ROUTES.add(
+    "PATCH", _ONE, "append", "Change the options of a subscription", _STORED, Body(bodies.SentOptions)
+)
 async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     """Change options of a subscription."""
     sent = await call.decoded(bodies.SentOptions, call.context.limits)
@@ -84,12 +121,23 @@ async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(bodies.stored(changed))
 
 
+@ROUTES.add("DELETE", _ONE, "append", "Delete a subscription", Response("The subscription is deleted"))
 async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
     """Delete a subscription and its parked events."""
     await call.store.subscriptions.unsubscribe(call.subscription, check=_check_of(call))
     return web.Response(status=204)
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/pull",
+    "read",
+    "Pull events",
+    Response("The delivered events, possibly none", bodies.DeliveredEvents),
+    Body(bodies.SentPull),
+    problems=(NotFound, AlreadyExists),
+    by_leader=True,
+)
 async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
     """Lease events to a consumer. Stops waiting for events when the client disconnects."""
     sent = await call.decoded(bodies.SentPull, call.context.limits)
@@ -127,6 +175,15 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
     return response
 
 
+@ROUTES.add(
+    "GET",
+    f"{_ONE}/events",
+    "read",
+    "Receive events live, with `Accept: text/event-stream`",
+    Response("Server-sent events, each with a lease", str, (negotiation.SSE,)),
+    problems=(NotFound, AlreadyExists),
+    by_leader=True,
+)
 async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
     """Push events to a consumer as they are stored, each with a lease."""
     bodies.check_consumer(query.consumer, call.context.limits, "consumer")
@@ -137,6 +194,16 @@ async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
     return await sse.push(call, pushed)
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/ack",
+    "read",
+    "Acknowledge events",
+    _SETTLED,
+    Body(bodies.Acks),
+    problems=(NotFound, LeaseExpired),
+    by_leader=True,
+)
 async def ack(call: Call, query: NoQuery) -> web.StreamResponse:
     """Acknowledge the given events atomically."""
     sent = await call.decoded(bodies.Acks, call.context.limits)
@@ -156,6 +223,16 @@ async def _acked(call: Call, sent: bodies.Acks) -> int:
     return await subscriptions.ack_events(name, [(event.stream_id, event.version) for event in events])
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/nack",
+    "read",
+    "Retry, park or skip events",
+    Response("The events are queued for a retry, parked or skipped", Checkpoint),
+    Body(bodies.SentNack),
+    problems=(NotFound, LeaseExpired),
+    by_leader=True,
+)
 async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
     """Retry, park or skip the given events atomically."""
     sent = await call.decoded(bodies.SentNack, call.context.limits)
@@ -166,12 +243,31 @@ async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(Checkpoint(checkpoint))
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/extend",
+    "read",
+    "Extend the time to process events",
+    Response("Each lease is valid for another `ack_timeout_ms` from now", Checkpoint),
+    Body(bodies.SentExtension),
+    problems=(NotFound, LeaseExpired),
+    by_leader=True,
+)
 async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     """Renew the given leases atomically."""
     sent = await call.decoded(bodies.SentExtension, call.context.limits)
     return call.respond(Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/attend",
+    "read",
+    "Hold a connection open, so that the server notices at once if the consumer exits",
+    Response("The connection stayed open for `wait_ms`", Attended),
+    Body(bodies.SentKeepAlive),
+    by_leader=True,
+)
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     """Hold the request open while the consumer runs. If the connection closes early, treat the consumer as dead."""
     sent = await call.decoded(bodies.SentKeepAlive, call.context.limits)
@@ -180,6 +276,15 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(Attended(await cancellation.run(call, attending, None)))
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/leave",
+    "read",
+    "Release all events that a consumer has not acknowledged",
+    Response("The events will be delivered again"),
+    Body(bodies.SentLeave),
+    by_leader=True,
+)
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     """Release all leases of a consumer. Also succeeds if the consumer is not known."""
     sent = await call.decoded(bodies.SentLeave, call.context.limits)
@@ -188,12 +293,26 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     return web.Response(status=204)
 
 
+@ROUTES.add(
+    "GET",
+    f"{_ONE}/parked",
+    "read",
+    "List parked events",
+    Response("A page of parked events", bodies.ParkedEvents),
+)
 async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
     """Respond with parked events in the order of positions."""
     page = await (await _own(call)).parked_page(call.subscription, query.after, call.page_limit(query.limit))
     return call.respond_with_data(bodies.parked_page(page, call.media))
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/parked/replay",
+    "append",
+    "Deliver parked events again",
+    Response("The number of replayed events", Replayed),
+)
 async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     """Deliver parked events again."""
     if await call.body():
@@ -204,6 +323,14 @@ async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     return call.respond(Replayed(replayed))
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/parked/skip",
+    "append",
+    "Skip parked events",
+    Response("The number of skipped events", Skipped),
+    by_leader=True,
+)
 async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
     """Skip parked events without delivering them. Events that are being replayed are not affected."""
     if await call.body():
@@ -216,6 +343,14 @@ async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
     return call.respond(Skipped(skipped))
 
 
+@ROUTES.add(
+    "POST",
+    f"{_ONE}/reset",
+    "append",
+    "Restart a subscription after a given position",
+    _STORED,
+    Body(bodies.SentReset),
+)
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
     """Restart the subscription's delivery from the given position."""
     sent = await call.decoded(bodies.SentReset, call.context.limits)
@@ -224,6 +359,14 @@ async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
     )
 
 
+@ROUTES.add(
+    "GET",
+    f"{_ONE}/stats",
+    "read",
+    "Get the progress of a subscription",
+    Response("Progress, counters and consumers", SubscriptionStats),
+    by_leader=True,
+)
 async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the progress of a subscription and its consumers."""
     return call.respond_with_data(await (await _own(call)).stats(call.subscription))
@@ -268,219 +411,3 @@ async def _own(call: Call) -> LocalSubscriptions:
     if check is not None:
         check(await subscriptions.get(call.subscription))
     return subscriptions
-
-
-_ONE: Final = "/subscriptions/{name}"
-_STORED: Final = Response("The subscription", bodies.StoredSubscription)
-_SETTLED: Final = Response(
-    "The events are acknowledged; this is durable unless `ack_durability` is `lazy`", Checkpoint
-)
-
-
-def _route(
-    method: str,
-    below: str,
-    handler: Handler[Q],
-    query: type[Q],
-    role: Role,
-    summary: str,
-    response: Response,
-    body: Any = None,
-    problems: tuple[type[ShoalError], ...] = (NotFound,),
-    *,
-    by_leader: bool = False,
-) -> Route[Q]:
-    """Build a route that operates on one existing subscription."""
-    status = 204 if response.body is None else 200
-    sent = None if body is None else Body(body)
-    return Route(
-        method,
-        _ONE + below,
-        handler,
-        query,
-        role,
-        summary,
-        {status: response},
-        sent,
-        problems,
-        by_leader=by_leader,
-    )
-
-
-def _call(
-    below: str,
-    handler: Handler[NoQuery],
-    summary: str,
-    response: Response,
-    body: Any,
-    *problems: type[ShoalError],
-) -> Route[NoQuery]:
-    """Build a route that consumers call. Only the leader handles such routes, because the leader keeps the leases."""
-    return _route(
-        "POST",
-        below,
-        handler,
-        NoQuery,
-        "read",
-        summary,
-        response,
-        body,
-        (NotFound, *problems),
-        by_leader=True,
-    )
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/subscriptions",
-        listing,
-        ReadQuery,
-        "read",
-        "List subscriptions",
-        {200: Response("All subscriptions that the token may use", bodies.SubscriptionList)},
-    ),
-    Route(
-        "GET",
-        "/subscription-stats",
-        all_stats,
-        ReadQuery,
-        "read",
-        "Get the progress of all subscriptions",
-        {200: Response("The progress of each subscription that the token may use", AllStats)},
-        by_leader=True,
-    ),
-    Route(
-        "PUT",
-        _ONE,
-        create,
-        NoQuery,
-        "append",
-        "Create a subscription",
-        {
-            201: Response("The subscription was created", bodies.StoredSubscription, headers=("Location",)),
-            200: Response("It already existed with the same definition", bodies.StoredSubscription),
-        },
-        Body(bodies.SentSubscription),
-        (AlreadyExists, BodyTooLarge),
-    ),
-    _route("GET", "", show, ReadQuery, "read", "Get a subscription", _STORED),
-    _route(
-        "PATCH",
-        "",
-        change,
-        NoQuery,
-        "append",
-        "Change the options of a subscription",
-        _STORED,
-        bodies.SentOptions,
-    ),
-    _route(
-        "DELETE",
-        "",
-        delete,
-        NoQuery,
-        "append",
-        "Delete a subscription",
-        Response("The subscription is deleted"),
-    ),
-    _call(
-        "/pull",
-        pull,
-        "Pull events",
-        Response("The delivered events, possibly none", bodies.DeliveredEvents),
-        bodies.SentPull,
-        AlreadyExists,
-    ),
-    _route(
-        "GET",
-        "/events",
-        push,
-        bodies.Push,
-        "read",
-        "Receive events live, with `Accept: text/event-stream`",
-        Response("Server-sent events, each with a lease", str, (negotiation.SSE,)),
-        None,
-        (NotFound, AlreadyExists),
-        by_leader=True,
-    ),
-    _call("/ack", ack, "Acknowledge events", _SETTLED, bodies.Acks, LeaseExpired),
-    _call(
-        "/nack",
-        nack,
-        "Retry, park or skip events",
-        Response("The events are queued for a retry, parked or skipped", Checkpoint),
-        bodies.SentNack,
-        LeaseExpired,
-    ),
-    _call(
-        "/extend",
-        extend,
-        "Extend the time to process events",
-        Response("Each lease is valid for another `ack_timeout_ms` from now", Checkpoint),
-        bodies.SentExtension,
-        LeaseExpired,
-    ),
-    _call(
-        "/attend",
-        keep_alive,
-        "Hold a connection open, so that the server notices at once if the consumer exits",
-        Response("The connection stayed open for `wait_ms`", Attended),
-        bodies.SentKeepAlive,
-    ),
-    _call(
-        "/leave",
-        leave,
-        "Release all events that a consumer has not acknowledged",
-        Response("The events will be delivered again"),
-        bodies.SentLeave,
-    ),
-    _route(
-        "GET",
-        "/parked",
-        parked,
-        bodies.ParkedRead,
-        "read",
-        "List parked events",
-        Response("A page of parked events", bodies.ParkedEvents),
-    ),
-    _route(
-        "POST",
-        "/parked/replay",
-        replay,
-        bodies.Replay,
-        "append",
-        "Deliver parked events again",
-        Response("The number of replayed events", Replayed),
-    ),
-    _route(
-        "POST",
-        "/parked/skip",
-        skip,
-        bodies.Skip,
-        "append",
-        "Skip parked events",
-        Response("The number of skipped events", Skipped),
-        by_leader=True,
-    ),
-    _route(
-        "POST",
-        "/reset",
-        reset,
-        NoQuery,
-        "append",
-        "Restart a subscription after a given position",
-        _STORED,
-        bodies.SentReset,
-    ),
-    _route(
-        "GET",
-        "/stats",
-        stats,
-        ReadQuery,
-        "read",
-        "Get the progress of a subscription",
-        Response("Progress, counters and consumers", SubscriptionStats),
-        by_leader=True,
-    ),
-)

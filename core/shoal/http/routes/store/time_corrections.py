@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 from uuid import uuid4
 
 import msgspec
@@ -13,7 +13,7 @@ from msgspec import Meta
 from shoal.errors import InvalidRequest
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
-from shoal.http.protocol.routing import Body, Response, Route
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.time.corrections import SHIFT_US_MAX, Correction
 from shoal.types import MAX_VERSION
 
@@ -50,12 +50,31 @@ class CorrectionList(msgspec.Struct, frozen=True):
     corrections: list[ShownCorrection]
 
 
+ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "GET",
+    "/corrections",
+    "read",
+    "List corrections of event times",
+    Response("The corrections", CorrectionList),
+)
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with all corrections."""
     found = [ShownCorrection(*msgspec.structs.astuple(each)) for each in call.store.corrections.all]
     return call.respond(CorrectionList(found))
 
 
+@ROUTES.add(
+    "POST",
+    "/corrections",
+    "admin",
+    "Correct the times of a range of events",
+    Response("The correction", ShownCorrection),
+    Body(SentCorrection),
+    all_streams=True,
+)
 async def add(call: Call, query: NoQuery) -> web.StreamResponse:
     """Correct the `clock_time` of a range of events. Nothing else about them changes."""
     sent = await call.decoded(SentCorrection, call.context.limits)
@@ -64,6 +83,14 @@ async def add(call: Call, query: NoQuery) -> web.StreamResponse:
     return call.respond(ShownCorrection(*msgspec.structs.astuple(new)))
 
 
+@ROUTES.add(
+    "DELETE",
+    "/corrections/{correction}",
+    "admin",
+    "Remove a correction of event times",
+    Response("The events have their uncorrected times again"),
+    all_streams=True,
+)
 async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove a correction. Also succeeds if it does not exist."""
     correction = call.ids["correction"]
@@ -73,37 +100,3 @@ async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
         )
     await call.store.corrections.take_back(correction)
     return web.Response(status=204)
-
-
-ROUTES: Final[tuple[Route[Any], ...]] = (
-    Route(
-        "GET",
-        "/corrections",
-        listing,
-        NoQuery,
-        "read",
-        "List corrections of event times",
-        {200: Response("The corrections", CorrectionList)},
-    ),
-    Route(
-        "POST",
-        "/corrections",
-        add,
-        NoQuery,
-        "admin",
-        "Correct the times of a range of events",
-        {200: Response("The correction", ShownCorrection)},
-        Body(SentCorrection),
-        all_streams=True,
-    ),
-    Route(
-        "DELETE",
-        "/corrections/{correction}",
-        remove,
-        NoQuery,
-        "admin",
-        "Remove a correction of event times",
-        {204: Response("The events have their uncorrected times again")},
-        all_streams=True,
-    ),
-)
