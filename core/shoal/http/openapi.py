@@ -18,7 +18,7 @@ from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
-from shoal.types import JSON, Limits
+from shoal.types import JSON, MAX_VERSION, Limits
 
 _REF: Final = "#/components/schemas/{name}"
 _ID: Final = re.compile(r"\{(\w+)\}")
@@ -47,7 +47,7 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     NONE_MATCH: ("`*`: the stream must not exist.", {"type": "string", "const": "*"}),
     "Last-Event-ID": (
         "Resume a live response after the event at this position.",
-        {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
+        {"type": "integer", "minimum": 0, "maximum": MAX_VERSION},
     ),
     HISTORY: (
         (
@@ -193,17 +193,13 @@ def _body_schema(media: str, schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
+    segment = {"type": "string", "minLength": 1, "not": {"enum": [".", ".."]}}
     schemas: dict[str, dict[str, Any]] = {
         "store": {"type": "string", "pattern": "^[A-Za-z0-9_][A-Za-z0-9_.\\-]{0,63}$"},
-        "stream_id": {
-            "type": "string",
-            "minLength": 1,
-            "maxLength": limits.stream_id_bytes,
-            "not": {"enum": [".", ".."]},
-        },
+        "stream_id": {**segment, "maxLength": limits.stream_id_bytes},
         "event_id": {"type": "string", "minLength": 1, "maxLength": limits.event_id_bytes},
         "id": {"type": "string", "minLength": 1},
-        "version": {"type": "integer", "minimum": 0, "maximum": 2**53 - 1},
+        "version": {"type": "integer", "minimum": 0, "maximum": MAX_VERSION},
         "service": {"type": "string", "pattern": SERVICE_PATTERN},
         "sha256": {"type": "string", "pattern": SHA256_PATTERN},
         "device": {"type": "string", "pattern": NAME_PATTERN},
@@ -211,12 +207,7 @@ def _path_parameters(path: str, limits: Limits) -> list[dict[str, Any]]:
         "log": {"type": "string", "pattern": LOG_PATTERN},
         "file": {"type": "string", "minLength": 1},
         "correction": {"type": "string", "pattern": "^[A-Za-z0-9_-]{1,64}$"},
-        "name": {
-            "type": "string",
-            "minLength": 1,
-            "maxLength": limits.subscription_name_bytes,
-            "not": {"enum": [".", ".."]},
-        },
+        "name": {**segment, "maxLength": limits.subscription_name_bytes},
     }
     return [
         {"name": name, "in": "path", "required": True, "schema": schemas[name]} for name in _ID.findall(path)

@@ -122,7 +122,6 @@ class Service:
         self.context.openapi = functools.cache(lambda: openapi.document(ROUTES, config.limits))
         self._router = Router(ROUTES)
         self._influx = influxdb.InfluxApi(self.context, now_ms)
-        self._limits = config.limits
         # With allowed origins, every response needs CORS headers, which only `handle` adds.
         self._direct_bytes = (
             -1 if config.http.allowed_origins else min(_DIRECT_BYTES, config.limits.body_bytes)
@@ -149,7 +148,7 @@ class Service:
                 response = await self._influx.handle(request, path, query)
             else:
                 call = Call(self.context, request, *await self._admit(request, path, forwarded=forwarded))
-                response = await self._respond(call, call.route, query, forwarded=forwarded)
+                response = await self._respond(call, query, forwarded=forwarded)
         except ShoalError as error:
             response = _problem(request, path, error)
         return self._complete(request, call, response)
@@ -228,10 +227,8 @@ class Service:
             access.check_unlimited("this")
         return route, ids, access
 
-    async def _respond(
-        self, call: Call, route: Route[Any], raw_query: str, *, forwarded: bool
-    ) -> web.StreamResponse:
-        context, request = self.context, call.request
+    async def _respond(self, call: Call, raw_query: str, *, forwarded: bool) -> web.StreamResponse:
+        context, request, route = self.context, call.request, call.route
         preconditions.check_known(request, route.headers)
         if route.by_leader and context.leader_proxy is not None and not (forwarded or context.node.leads):
             return await context.leader_proxy.forward(call)
@@ -264,11 +261,11 @@ class Service:
         for name, raw in raw_ids.items():
             value = ids[name] = params.unquote(raw, name)
             if name == "stream_id":
-                check_stream_id(value, self._limits)
+                check_stream_id(value, self.context.limits)
             elif name == "version":
                 _check_version(value)
             elif name == "name":
-                check_subscription_name(value, self._limits)
+                check_subscription_name(value, self.context.limits)
             elif name == "store" and not valid_store_name(value):
                 raise InvalidRequest(
                     "a store name must be 1 to 64 letters, digits, '_', '.' or '-', not beginning with '.' or '-'",

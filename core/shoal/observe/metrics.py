@@ -131,8 +131,6 @@ _BOUNDS_S: Final = (
     *(0.000_05, 0.000_1, 0.000_2, 0.000_5, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05),
     *(0.1, 0.2, 0.5, 1.0, 2.0, 5.0),
 )
-
-
 _BOUNDS_NS: Final = tuple(round(bound * 1e9) for bound in _BOUNDS_S)
 
 
@@ -188,9 +186,7 @@ class Metrics:
     """Counts telemetry events while attached. `render` produces the response to a scrape."""
 
     def __init__(
-        self,
-        written: Callable[[], int | None] = bytes_written,
-        handler_id: str = HANDLER_ID,
+        self, written: Callable[[], int | None] = bytes_written, handler_id: str = HANDLER_ID
     ) -> None:
         self._written = written
         self._handler_id = handler_id

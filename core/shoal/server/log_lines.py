@@ -32,10 +32,7 @@ def configure_logging(config: Config) -> PrintingHandler:
     Print any other output with the handler's `put`, so that it stays in order with the log lines.
     """
     handler = PrintingHandler()
-    if config.log_format == "json":
-        handler.setFormatter(JsonFormatter())
-    else:
-        handler.setFormatter(TextFormatter())
+    handler.setFormatter(JsonFormatter() if config.log_format == "json" else TextFormatter())
     logging.basicConfig(level=config.log_level.upper(), handlers=[handler], force=True)
     return handler
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -20,7 +19,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
-from aiohttp import web
 
 from shoal import telemetry
 from shoal.alarms.runner import AlarmRunner
@@ -74,8 +72,6 @@ AskMember = Callable[[str, str], Awaitable[bytes | None]]
 """Sends a GET request for a path to a member. Returns the body, or None if the member does not respond."""
 
 _log = logging.getLogger(__name__)
-
-Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
 
 class _Stopped(Exception):
@@ -143,13 +139,7 @@ class Shoald:
         await self._restore_time()
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
-        self._service = Service(
-            self._node,
-            config,
-            tokens,
-            now_ms=clock.epoch_ms,
-            cluster=self._cluster,
-        )
+        self._service = Service(self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster)
         self._service.context.backups = Backups(self._node)
         fleet = self._service.context.fleet = Fleet(self._node, self._service.context.ids)
         self._attach_telemetry()
@@ -172,7 +162,7 @@ class Shoald:
         scheme = "http" if tls is None else "https"
         for listener in listeners:
             await listener.start_serving()
-            self.urls += [f"{scheme}://{_shown(sock)}" for sock in listener.sockets]
+            self.urls += [f"{scheme}://{join_address(*sock.getsockname()[:2])}" for sock in listener.sockets]
         if config.discovery.device_port:
             self._start_device_discovery(fleet)
         if mode is not None:
@@ -489,11 +479,6 @@ def _quietly(detach: Callable[[], None]) -> None:
     """Detach a telemetry handler. Ignore the error if the handler was already detached because it failed."""
     with suppress(ShoalError):
         detach()
-
-
-def _shown(sock: socket.socket) -> str:
-    host, port = sock.getsockname()[:2]
-    return join_address(host, port)
 
 
 class ClusterMembers:

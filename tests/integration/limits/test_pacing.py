@@ -259,13 +259,13 @@ async def test_the_queue_of_large_bodies_is_limited() -> None:
     """Large bodies are parsed one at a time on a thread. A body is refused if too many bytes are already queued."""
     reader = BodyReader(Limits(body_bytes=100), 1)
     gate = threading.Event()
-    waiting = [asyncio.create_task(reader.in_thread(lambda raw: gate.wait(), b"x" * 100)) for _ in range(4)]
+    waiting = [asyncio.create_task(reader.in_thread(gate.wait, 100)) for _ in range(4)]
     await asyncio.sleep(0)
     with pytest.raises(TooBusy):
-        await reader.in_thread(len, b"x")
+        await reader.in_thread(lambda: 1, 1)
     gate.set()
     assert await asyncio.wait_for(asyncio.gather(*waiting), 5) == [True] * 4
-    assert await reader.in_thread(len, b"x") == 1
+    assert await reader.in_thread(lambda: 1, 1) == 1
 
 
 async def test_a_long_cbor_array_of_small_numbers_is_decoded_correctly(server: HttpNode) -> None:

@@ -144,10 +144,6 @@ class SentPull(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wait_ms: _Wait = 0
     consumer: Text = DEFAULT_CONSUMER
 
-    def check(self, limits: Limits) -> None:
-        """Raise InvalidRequest if the consumer's name is invalid."""
-        check_consumer(self.consumer, limits)
-
 
 class EventName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Identifies an event by its stream and version."""

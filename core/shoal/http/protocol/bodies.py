@@ -53,12 +53,18 @@ class BodyReader:
         self._budget = max(_BUDGET_BODIES * limits.body_bytes, 1)
         self._decoding = asyncio.Lock()
 
-    async def in_thread(
+    async def parse(
         self, work: Callable[Concatenate[bytes, P], T], raw: bytes, *args: P.args, **kwargs: P.kwargs
     ) -> T:
-        """Return the result of running `work` on a large body in a thread. Raises TooBusy if too many are waiting."""
-        with self.reserved(len(raw)):
-            return await self.off_loop(partial(work, raw, *args, **kwargs))
+        """Return the result of `work` for a body, which runs in a thread if the body is large. Raises TooBusy."""
+        if len(raw) <= LARGE_BYTES:
+            return work(raw, *args, **kwargs)
+        return await self.in_thread(partial(work, raw, *args, **kwargs), len(raw))
+
+    async def in_thread(self, work: Callable[[], T], size: int) -> T:
+        """Run `work` on a body of `size` bytes in a thread. Raises TooBusy if too many bodies are waiting."""
+        with self.reserved(size):
+            return await self.off_loop(work)
 
     @contextmanager
     def reserved(self, size: int) -> Iterator[None]:
@@ -92,7 +98,7 @@ class BodyReader:
             return raw
         if len(raw) <= _SMALL_GZIP_BYTES:
             return _inflate(raw, limit)
-        return await self.in_thread(_inflate, raw, limit)
+        return await self.in_thread(partial(_inflate, raw, limit), len(raw))
 
     async def _as_sent(self, request: web.BaseRequest, limit: int) -> bytes:
         content = request.content

@@ -15,10 +15,10 @@ T = TypeVar("T")
 
 
 @asynccontextmanager
-async def stop_signals(call: Call) -> AsyncIterator[set[asyncio.Task[None]]]:
+async def stop_signals(call: Call) -> AsyncIterator[set[asyncio.Task[Any]]]:
     """Yield a set of tasks, one of which finishes on client disconnect, token revocation or server shutdown."""
     context = call.context
-    watching = {asyncio.create_task(_closing(context.closing))}
+    watching: set[asyncio.Task[Any]] = {asyncio.create_task(context.closing.wait())}
     protocol = call.request.protocol
     if isinstance(protocol, Connection):
         watching.add(asyncio.create_task(protocol.lost()))
@@ -28,10 +28,6 @@ async def stop_signals(call: Call) -> AsyncIterator[set[asyncio.Task[None]]]:
         yield watching
     finally:
         await cancel(*watching)
-
-
-async def _closing(event: asyncio.Event) -> None:
-    await event.wait()
 
 
 async def cancel(*tasks: asyncio.Task[Any]) -> None:

@@ -21,9 +21,10 @@ from shoal.devices.fleet import Fleet
 from shoal.errors import InvalidRequest, Unavailable
 from shoal.http.protocol import pacing
 from shoal.http.protocol.auth import Access, Authenticator
-from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader, decode
+from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.browser_guard import Browsers
 from shoal.http.protocol.routing import Route
+from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.feature_levels import LevelStatus
 from shoal.model.time.shared_time import BoardTime
 from shoal.observe.metrics import HANDLER_ID, Metrics
@@ -32,11 +33,7 @@ from shoal.observe.wear import WearMeter
 from shoal.security.certificate_summary import CertificateSummary, Use, summarize
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.local import LocalStore
-from shoal.types import (
-    JSON,
-    Limits,
-    Moment,
-)
+from shoal.types import JSON, Limits, Moment
 
 T = TypeVar("T")
 
@@ -257,8 +254,10 @@ class Context:
         self.diagnostics = Diagnostics()
         self.metrics = Metrics(handler_id=f"{HANDLER_ID}-{id(self)}")
 
-    def ids_for_a_thread(self) -> EventIds:
-        """Return a separate event id generator for a worker thread, because `ids` is safe only on the event loop."""
+    def event_ids(self, *, in_thread: bool) -> EventIds:
+        """Return an event id generator. A worker thread gets its own, because `ids` is safe only on the event loop."""
+        if not in_thread:
+            return self.ids
         now_ms = self._now_ms()
         return EventIds(now_ms=lambda: now_ms)
 
@@ -336,6 +335,12 @@ class Call:
         """Return the page size: `requested` (or the default), capped at `limits.page_events`."""
         return min(DEFAULT_PAGE if requested is None else requested, self.context.limits.page_events)
 
+    def check_stream(self, stream_id: str | None) -> None:
+        """Check the query parameter `stream`, if it is given. Raises InvalidRequest, Forbidden."""
+        if stream_id is not None:
+            check_stream_id(stream_id, self.context.limits, "stream")
+            self.access.check(stream_id)
+
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.
 
@@ -349,12 +354,15 @@ class Call:
         declared = self.route.body
         return self.context.bodies.read(self.request, None if declared is None else declared.max_bytes)
 
-    async def decoded(self, shape: type[T], limits: Limits) -> T:
+    async def decoded(self, shape: type[T]) -> T:
         """Decode the body as `shape`. Raises InvalidRequest, UnsupportedMediaType and the errors of `body`."""
         raw, content_type = await self.body(), self.request.headers.get("Content-Type")
-        if len(raw) <= LARGE_BYTES:
-            return decode(raw, content_type, shape, limits)
-        return await self.context.bodies.in_thread(decode, raw, content_type, shape, limits)
+        return await self.context.bodies.parse(decode, raw, content_type, shape, self.context.limits)
+
+    async def refuse_body(self, what: str) -> None:
+        """Raise InvalidRequest if the request has a body. `what` names the request in the message."""
+        if await self.body():
+            raise InvalidRequest(f"{what} must not have a body", pointer="")
 
     def header(self, name: str) -> str | None:
         """The value of a header. Raises InvalidRequest if it is given more than once."""
@@ -408,10 +416,13 @@ class Call:
         self, value: Any, *, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
         """Like `respond`, but for store data. A large response is sent in parts, or refused if memory is short."""
-        body = self._encoded(value)
-        described = (
-            self.context.reply_headers(self.store) | {"Content-Type": self.media} | dict(headers or {})
-        )
+        return self.respond_with_bytes(self._encoded(value), self.media, headers)
+
+    def respond_with_bytes(
+        self, body: bytes, content_type: str, headers: Mapping[str, str] | None = None
+    ) -> web.StreamResponse:
+        """Like `respond_with_data`, for a body that is already encoded."""
+        described = self.context.reply_headers(self.store) | {"Content-Type": content_type, **(headers or {})}
         if len(body) > pacing.LARGE_BYTES:
             return pacing.Paced(body, described)
         return web.Response(body=body, headers=described)

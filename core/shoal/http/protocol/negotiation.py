@@ -10,7 +10,6 @@ from shoal.types import CBOR, JSON
 
 NDJSON: Final = "application/x-ndjson"
 SSE: Final = "text/event-stream"
-OPENAPI: Final = "application/vnd.oai.openapi+json"
 TEXT: Final = "text/plain"
 CSV: Final = "text/csv"
 OPEN_METRICS: Final = "application/openmetrics-text"

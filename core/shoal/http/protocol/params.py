@@ -87,6 +87,7 @@ Until = Annotated[Time, Meta(description="Only events whose `clock_time` is this
 NO_NUL: Final = {"pattern": "^[^\\u0000]*$"}
 """A pattern that forbids NUL characters. It is only for the OpenAPI document; other code enforces the rule."""
 Text = Annotated[str, Meta(min_length=1, extra_json_schema=NO_NUL)]
+Pattern = Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
 Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas.")]
 
 NO_EXACT_VERSION: Final = -3
@@ -144,6 +145,10 @@ def parse(struct: type[Q], query: str) -> Q:
                 f"the parameter {name!r} is empty: give it a value or leave it out", pointer=name
             )
         values[name] = reader(name, unquote(raw_value, name) if escaped else raw_value)
+    for name, _ in _time_fields(struct):
+        if name in values:
+            # URL decoding turns the unescaped `+` of a time zone offset into a space.
+            values[name] = _SPACED_OFFSET.sub(r"+\1", values[name])
     try:
         return msgspec.convert(values, struct)
     except msgspec.ValidationError as error:
@@ -169,15 +174,10 @@ def whole(name: str, text: str) -> int:
     return int(text)
 
 
-def with_plus(time: str | None) -> str | None:
-    """Restore the `+` in a time zone offset. URL decoding turns an unescaped `+` into a space."""
-    return None if time is None else _SPACED_OFFSET.sub(r"+\1", time)
-
-
 def time_bounds(query: msgspec.Struct) -> dict[str, str | None]:
     """Map the name of each `Time` parameter that is set in `query` to its value."""
     fields = _time_fields(type(query))
-    return {name: with_plus(time) for name, field in fields if (time := getattr(query, field)) is not None}
+    return {name: time for name, field in fields if (time := getattr(query, field)) is not None}
 
 
 @lru_cache

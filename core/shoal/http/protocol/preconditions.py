@@ -22,7 +22,6 @@ READS: Final = frozenset({"GET", "HEAD"})
 
 _ETAG: Final = re.compile(r'"(0|[1-9][0-9]{0,15})"')
 _ANY_TAG: Final = re.compile(r'(?:W/)?("[^"]*")')
-_PRECONDITION_FAILED: Final = 412
 _UNSUPPORTED: Final = {
     "If-Unmodified-Since": "resources have no modification time; send an expected version instead",
     "Content-Range": "partial updates are not supported; send the whole body",
@@ -60,7 +59,7 @@ def given(request: web.BaseRequest) -> bool:
 
 def status_of(request: web.BaseRequest, error: ShoalError) -> int | None:
     """Return 412 if `error` is the failure of a precondition header, and None for all other errors."""
-    return _PRECONDITION_FAILED if isinstance(error, WrongExpectedVersion) and given(request) else None
+    return 412 if isinstance(error, WrongExpectedVersion) and given(request) else None
 
 
 def expected_by_header(call: Call) -> int | None:

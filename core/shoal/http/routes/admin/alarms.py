@@ -9,7 +9,7 @@ from aiohttp import web
 from shoal.alarms.rules import AlarmRule, check_level_2
 from shoal.alarms.store_alarms import StoreAlarms
 from shoal.alarms.views import Alarm, AlarmList, AlarmTest
-from shoal.errors import InvalidRequest, NotFound
+from shoal.errors import NotFound
 from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
@@ -43,7 +43,7 @@ def _explain_refusal(call: Call, body: bytes) -> None:
 )
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create or replace an alarm."""
-    rule = await call.decoded(AlarmRule, call.context.limits)
+    rule = await call.decoded(AlarmRule)
     alarms = await _alarms(call)
     return call.respond(await alarms.set(call.ids["name"], rule))
 
@@ -79,8 +79,7 @@ async def remove(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
     """Send a test notification to each of an alarm's targets (webhook, MQTT topic or mail server)."""
-    if await call.body():
-        raise InvalidRequest("a test request must not have a body", pointer="")
+    await call.refuse_body("a test request")
     alarms = await _alarms(call)
     return call.respond(await alarms.get(call.ids["name"]).test())
 

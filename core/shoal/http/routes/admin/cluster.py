@@ -185,7 +185,7 @@ async def progress(call: Call, query: NoQuery) -> web.StreamResponse:
 @_change("join", Join, "Add an empty node to the cluster", NotFound, AlreadyExists)
 async def join(call: Call, query: NoQuery) -> web.StreamResponse:
     """Add an empty node."""
-    sent = await call.decoded(Join, call.context.limits)
+    sent = await call.decoded(Join)
     await call.context.cluster.members.add(sent.node_id, sent.address, sent.role)
     return _view(call)
 
@@ -193,7 +193,7 @@ async def join(call: Call, query: NoQuery) -> web.StreamResponse:
 @_change("leave", MemberRequest, "Remove a member from the cluster")
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove a member."""
-    sent = await call.decoded(MemberRequest, call.context.limits)
+    sent = await call.decoded(MemberRequest)
     await call.context.cluster.members.remove(sent.node_id)
     return _view(call)
 
@@ -201,7 +201,7 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
 @_change("transfer-leader", Transfer, "Make another member the leader")
 async def transfer_leader(call: Call, query: NoQuery) -> web.StreamResponse:
     """Transfer leadership to the named member, or by default to the most up-to-date member."""
-    sent = await call.decoded(Transfer, call.context.limits)
+    sent = await call.decoded(Transfer)
     await call.context.cluster.members.transfer(sent.node_id)
     return _view(call)
 
@@ -209,7 +209,7 @@ async def transfer_leader(call: Call, query: NoQuery) -> web.StreamResponse:
 @_change("promote", MemberRequest, "Turn a learner into a voter")
 async def promote(call: Call, query: NoQuery) -> web.StreamResponse:
     """Turn a learner into a voter."""
-    sent = await call.decoded(MemberRequest, call.context.limits)
+    sent = await call.decoded(MemberRequest)
     await call.context.cluster.members.promote(sent.node_id)
     return _view(call)
 
@@ -222,7 +222,7 @@ async def promote(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
     """Make this node the only voter after a majority was destroyed. Events that only the other nodes had are lost."""
-    sent = await call.decoded(Recover, call.context.limits)
+    sent = await call.decoded(Recover)
     await call.context.cluster.members.recover(sent.node_id, sent.cluster_id)
     return _view(call)
 
@@ -230,7 +230,7 @@ async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
 @_change("accept", MemberRequest, "Accept a member that has moved to other hardware", by_leader=False)
 async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
     """Approve the move of a member to different hardware. The old board must never run again with its old data."""
-    sent = await call.decoded(MemberRequest, call.context.limits)
+    sent = await call.decoded(MemberRequest)
     await call.context.cluster.accept(sent.node_id)
     return _view(call)
 
@@ -256,7 +256,7 @@ async def level(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def confirm(call: Call, query: NoQuery) -> web.StreamResponse:
     """Activate the latest feature level. Earlier releases can no longer open the data afterwards."""
-    sent = await call.decoded(Confirm, call.context.limits)
+    sent = await call.decoded(Confirm)
     await call.context.node.feature_level.confirm(sent.level)
     return call.respond(call.context.node.feature_level.status())
 

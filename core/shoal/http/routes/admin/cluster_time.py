@@ -96,7 +96,7 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def set_time(call: Call, query: NoQuery) -> web.StreamResponse:
     """Set the time on this node, which sends it to the others. Nodes with synchronised clocks keep their time."""
-    now = await call.decoded(SetTimeRequest, call.context.limits)
+    now = await call.decoded(SetTimeRequest)
     call.context.node.clock.set_time((now.time - _EPOCH) // timedelta(microseconds=1))
     return call.respond(await _view(call))
 

@@ -11,7 +11,7 @@ from shoal.alarms.views import TargetResult
 from shoal.connectors.definitions import DEFINITIONS, InputDefinition, Kind, OutputDefinition, check_level
 from shoal.connectors.store_connectors import StoreConnectors
 from shoal.connectors.views import Input, InputList, Output, OutputList
-from shoal.errors import InvalidRequest, NotFound
+from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
@@ -63,7 +63,7 @@ def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
     @ROUTES.add("PUT", one, "admin", f"Create or replace an {kind}", shown, Body(body))
     async def put(call: Call, query: NoQuery) -> web.StreamResponse:
         """Save the definition and start the connector, even if the remote system is unreachable now."""
-        given: object = await call.decoded(body, call.context.limits)
+        given: object = await call.decoded(body)
         fields = {name: getattr(given, name) for name in DEFINITIONS[kind].__struct_fields__}
         connectors = await _connectors(call)
         return call.respond(await connectors.set(kind, call.ids["name"], DEFINITIONS[kind](**fields)))
@@ -90,8 +90,7 @@ def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
     )
     async def test(call: Call, query: NoQuery) -> web.StreamResponse:
         """Connect to the connector's remote system and log in, without transferring anything."""
-        if await call.body():
-            raise InvalidRequest("a test request must not have a body", pointer="")
+        await call.refuse_body("a test request")
         running = (await _connectors(call)).get(kind, call.ids["name"])
         return call.respond(TargetResult(hide_secrets(running.definition.url), await running.test()))
 

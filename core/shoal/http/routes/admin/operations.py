@@ -15,7 +15,7 @@ from msgspec import Meta
 import shoal
 from shoal.accel.native import Implementation, implementations
 from shoal.connectors.store_connectors import StoreConnectors
-from shoal.errors import InvalidRequest, NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
+from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
 from shoal.http.agent_proxy import board_problems
 from shoal.http.board_health import BoardClock, Health, read_health
 from shoal.http.protocol import negotiation
@@ -89,8 +89,6 @@ class Verification(msgspec.Struct, frozen=True):
     problems: list[VerificationProblem]
     subscriptions: int
 
-
-_JSON: Final = (JSON,)
 
 ROUTES: Final = RouteTable(of_store=False)
 
@@ -208,21 +206,11 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
     """Check all stored data against its checksums. Reads and appends continue meanwhile."""
-    if await call.body():
-        raise InvalidRequest("a verify request must not have a body", pointer="")
+    await call.refuse_body("a verify request")
     found = await call.context.node.verify()
-    flaws = [VerificationProblem(problem.where, problem.what) for problem in found.problems]
-    return call.respond(
-        Verification(
-            not flaws,
-            found.stores,
-            found.streams,
-            found.events,
-            found.snapshots,
-            flaws,
-            found.subscriptions,
-        )
-    )
+    problems = [VerificationProblem(problem.where, problem.what) for problem in found.problems]
+    counts = found.stores, found.streams, found.events, found.snapshots
+    return call.respond(Verification(not problems, *counts, problems, found.subscriptions))
 
 
 @ROUTES.add(
@@ -230,7 +218,7 @@ async def verify(call: Call, query: NoQuery) -> web.StreamResponse:
     "/openapi.json",
     None,
     "Get this document",
-    Response("An OpenAPI 3.1 document", dict[str, Any], _JSON),
+    Response("An OpenAPI 3.1 document", dict[str, Any], (JSON,)),
 )
 async def openapi(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the OpenAPI document."""

@@ -56,7 +56,7 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
 )
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     """Register a microcontroller, or change its streams and its target (which selects the release that it gets)."""
-    name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration, call.context.limits)
+    name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration)
     # The schema has validated the target's name, but its regex lets a trailing line break through.
     _check_name(wanted.target, "/target")
     fleet = await _current_fleet(call)
@@ -91,8 +91,7 @@ async def revoke(call: Call, query: NoQuery) -> web.StreamResponse:
 @ROUTES.add("POST", f"{_DEVICE}/rotate", "admin", "Rotate a microcontroller's key", _ROTATION)
 async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
     """Begin a key rotation for a microcontroller, and respond with the new key."""
-    if await call.body():
-        raise InvalidRequest("a key rotation request must not have a body", pointer="")
+    await call.refuse_body("a key rotation request")
     fleet = await _current_fleet(call)
     keys = await fleet.registry.begin_rotation(_name(call, "device"))
     return call.respond(KeyRotation(keys.key.hex(), keys.salt.hex()), headers={"Cache-Control": "no-store"})
@@ -109,7 +108,7 @@ async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
     """Offer an application release to all microcontrollers that are registered with this `target`."""
-    target, release = _name(call, "target"), await call.decoded(SignedRelease, call.context.limits)
+    target, release = _name(call, "target"), await call.decoded(SignedRelease)
     fleet = await _current_fleet(call)
     return call.respond(OfferedRelease(target, await fleet.releases.publish(target, release)))
 

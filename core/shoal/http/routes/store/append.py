@@ -60,13 +60,7 @@ _ARRAY_DEPTH: Final = 2
 The body `{"events": [...]}` has one level more, and the body of a multi-stream append has three more.
 """
 
-_CONFLICTS: Final = (
-    WrongExpectedVersion,
-    EventIdReused,
-    EventDeleted,
-    StreamTombstoned,
-    BodyTooLarge,
-)
+_CONFLICTS: Final = (WrongExpectedVersion, EventIdReused, EventDeleted, StreamTombstoned, BodyTooLarge)
 
 _Payload = Annotated[Raw, Meta(description="Any JSON value. Send either this or `data_base64`.")]
 SentTime = Annotated[
@@ -193,11 +187,8 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     context, stream_id = call.context, call.stream_id
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
-    if len(raw) <= LARGE_BYTES:
-        events, body = _events(raw, content_type, context.limits, context.ids)
-    else:
-        ids = context.ids_for_a_thread()
-        events, body = await context.bodies.in_thread(_events, raw, content_type, context.limits, ids)
+    ids = context.event_ids(in_thread=len(raw) > LARGE_BYTES)
+    events, body = await context.bodies.parse(_events, raw, content_type, context.limits, ids)
     store, path = call.store, call.request.raw_path.partition("?")[0]
     appending = _submit(store, stream_id, query, events, body, preconditions.expected_by_header(call), path)
     del raw, events, body  # frees the memory of a large body while the append waits
@@ -270,11 +261,8 @@ async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
     """Append to several streams if the condition holds. Either all events are stored, or none."""
     context, access = call.context, call.access
     raw, content_type = await call.body(), call.request.headers.get("Content-Type")
-    if len(raw) <= LARGE_BYTES:
-        appended = _writes(raw, content_type, context.limits, context.ids, access)
-    else:
-        ids = context.ids_for_a_thread()
-        appended = await context.bodies.in_thread(_writes, raw, content_type, context.limits, ids, access)
+    ids = context.event_ids(in_thread=len(raw) > LARGE_BYTES)
+    appended = await context.bodies.parse(_writes, raw, content_type, context.limits, ids, access)
     del raw
     writes, condition, reuse_ids, skip_in_body = appended
     skip_known = bool(_given_once("skip_known", query.skip_known, skip_in_body))

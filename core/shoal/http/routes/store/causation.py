@@ -12,11 +12,9 @@ from msgspec import Meta
 from shoal.errors import Ambiguous, NotFound
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.pacing import LARGE_BYTES, Paced
 from shoal.http.protocol.params import Position, ReadQuery, Text
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model import event_json
-from shoal.model.encoding.names import check_stream_id
 from shoal.store.common.causation_diagrams import to_dot, to_mermaid
 from shoal.store.common.causation_walk import MAX_EVENTS, Edge, TracedEvent
 from shoal.types import MAX_VERSION
@@ -114,9 +112,7 @@ ROUTES: Final = RouteTable(problems=_PROBLEMS)
 
 def _causation(call: Call, stream_id: str | None = None) -> LocalCausation:
     """Return the store's causation as the token may see it. Raises Forbidden and InvalidRequest."""
-    if stream_id is not None:
-        check_stream_id(stream_id, call.context.limits, "stream")
-        call.access.check(stream_id)
+    call.check_stream(stream_id)
     return call.store.causation.within(call.access.patterns)
 
 
@@ -192,6 +188,4 @@ async def graph(call: Call, query: GraphRead) -> web.StreamResponse:
         return call.respond_with_data(CausationGraph(**fields))
     text = await asyncio.to_thread(to_dot if query.format == "dot" else to_mermaid, found)
     media = negotiation.TEXT if call.media in negotiation.PLAIN else call.media
-    headers = call.context.reply_headers(call.store) | {"Content-Type": f"{media}; charset=utf-8"}
-    body = text.encode()
-    return Paced(body, headers) if len(body) > LARGE_BYTES else web.Response(body=body, headers=headers)
+    return call.respond_with_bytes(text.encode(), f"{media}; charset=utf-8")

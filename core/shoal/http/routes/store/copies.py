@@ -48,10 +48,7 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     """
     context = call.context
     raw = await context.bodies.read_inflated(call.request)
-    if len(raw) <= bodies.LARGE_BYTES:
-        copies, invalid = _validate(raw, context.limits, call.access)
-    else:
-        copies, invalid = await context.bodies.in_thread(_validate, raw, context.limits, call.access)
+    copies, invalid = await context.bodies.parse(_validate, raw, context.limits, call.access)
     del raw
     return call.respond(Received(invalid | await call.store.copies.append(copies)))
 

@@ -63,6 +63,6 @@ def _may_see(access: Access, query: ChartQuery) -> bool:
 )
 async def put(call: Call, query: NoQuery) -> web.StreamResponse:
     """Replace all charts."""
-    sent = await call.decoded(Dashboard, call.context.limits)
+    sent = await call.decoded(Dashboard)
     await save_charts(call.store, sent.charts, sent.revision)
     return call.respond(Dashboard(sent.charts, revision_of(sent.charts)))

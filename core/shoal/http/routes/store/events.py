@@ -12,10 +12,19 @@ from shoal.errors import Ambiguous, BodyTooLarge, InvalidRequest, NotFound
 from shoal.http.formats import responses, sse
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.params import PageLimit, Position, ReadQuery, Since, Text, Texts, Until, with_plus
+from shoal.http.protocol.params import (
+    PageLimit,
+    Pattern,
+    Position,
+    ReadQuery,
+    Since,
+    Text,
+    Texts,
+    Until,
+)
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model import event_json
-from shoal.model.encoding.names import check_event_id, check_stream_id
+from shoal.model.encoding.names import check_event_id
 from shoal.model.reads.query import check_filter, check_query, scoped, without_board_readings
 from shoal.types import Direction, EventFilter, Limits, Query, QueryItem
 
@@ -35,9 +44,7 @@ class EventsRead(ReadQuery, frozen=True, kw_only=True):
     types: Texts | None = None
     tags: Texts | None = None
     tags_match: Literal["any", "all"] = "any"
-    stream_pattern: (
-        Annotated[str, Meta(min_length=1, description="`*` matches any characters, `?` exactly one.")] | None
-    ) = None
+    stream_pattern: Pattern | None = None
     system: bool = False
     board_readings: bool = True
     since: Since | None = None
@@ -47,9 +54,7 @@ class EventsRead(ReadQuery, frozen=True, kw_only=True):
 class QueryRead(ReadQuery, frozen=True, kw_only=True):
     """The body selects events by type and tags; these parameters narrow the selection by stream and time."""
 
-    stream_pattern: (
-        Annotated[str, Meta(min_length=1, description="`*` matches any characters, `?` exactly one.")] | None
-    ) = None
+    stream_pattern: Pattern | None = None
     since: Since | None = None
     until: Until | None = None
 
@@ -106,8 +111,8 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
         tags_match=query.tags_match,
         stream_pattern=query.stream_pattern,
         system=query.system,
-        since=with_plus(query.since),
-        until=with_plus(query.until),
+        since=query.since,
+        until=query.until,
     )
     selection = confined(call, requested)
     if not query.board_readings:
@@ -153,12 +158,12 @@ def _check(selection: EventFilter, limits: Limits) -> None:
 async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     """Respond with the events that a query selects, in the order of positions."""
     limits = call.context.limits
-    sent = await call.decoded(SentQuery, limits)
+    sent = await call.decoded(SentQuery)
     requested = EventFilter(
         query=sent.as_query(limits, ""),
         stream_pattern=query.stream_pattern,
-        since=with_plus(query.since),
-        until=with_plus(query.until),
+        since=query.since,
+        until=query.until,
     )
     selection = confined(call, requested)
     await call.store.require_reached(sent.after, "/after")
@@ -180,9 +185,7 @@ async def find(call: Call, query: EventById) -> web.StreamResponse:
     """Respond with the event that has the given id."""
     event_id = call.ids["event_id"]
     check_event_id(event_id, call.context.limits)
-    if query.stream is not None:
-        check_stream_id(query.stream, call.context.limits, "stream")
-        call.access.check(query.stream)
+    call.check_stream(query.stream)
     event = await call.store.streams.find_event(
         event_id, query.stream, consistency="local", patterns=call.access.patterns
     )

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from typing import Annotated, Final, Literal
+from typing import Final, Literal
 
 from aiohttp import web
-from msgspec import Meta
 
 from shoal.errors import ShuttingDown, TooBusy
 from shoal.export_file import Writer, compression_of
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import write_parts
-from shoal.http.protocol.params import ReadQuery, Since, Texts, Until, with_plus
+from shoal.http.protocol.params import Pattern, ReadQuery, Since, Texts, Until
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.events import confined
 from shoal.store.transfer.exporting import Export
@@ -37,9 +36,7 @@ class ExportQuery(ReadQuery, frozen=True, kw_only=True):
     """
 
     format: Literal["jsonl", "jsonl.zst", "jsonl.lz4"] | None = None
-    stream_pattern: (
-        Annotated[str, Meta(min_length=1, description="`*` matches any characters, `?` exactly one.")] | None
-    ) = None
+    stream_pattern: Pattern | None = None
     types: Texts | None = None
     since: Since | None = None
     until: Until | None = None
@@ -75,8 +72,8 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     selection = EventFilter(
         types=query.types or (),
         stream_pattern=query.stream_pattern,
-        since=with_plus(query.since),
-        until=with_plus(query.until),
+        since=query.since,
+        until=query.until,
     )
     source = Export(call.store, confined(call, selection), "local")
     accepted = next(suffix for suffix, media in _MEDIA.items() if media == call.media)

@@ -123,7 +123,7 @@ class InfluxApi:
         raw = await bodies.read_inflated(request)
         with bodies.reserved(len(raw)):
             large = len(raw) > _INLINE_BYTES
-            ids = context.ids_for_a_thread() if large else context.ids
+            ids = context.event_ids(in_thread=large)
             text = (
                 await bodies.off_loop(partial(line_protocol.decode, raw))
                 if large

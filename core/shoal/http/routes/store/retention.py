@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from shoal.errors import NotFound
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.params import NoQuery, ReadQuery, Text
+from shoal.http.protocol.params import NoQuery, Pattern, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model.machine.retention_policies import with_archive
 from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
@@ -28,7 +28,7 @@ class SentPolicy(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     At least one limit is needed. The oldest events are removed while a limit is exceeded.
     """
 
-    pattern: Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
+    pattern: Pattern
     max_age_ms: _Limit | None = None
     max_count: _Limit | None = None
     max_bytes: _Limit | None = None
@@ -62,7 +62,7 @@ async def put(call: Call, query: NoQuery) -> web.StreamResponse:
 
     The response says what the policy will remove, and lists other policies that would have kept some of those events.
     """
-    sent = await call.decoded(SentPolicy, call.context.limits)
+    sent = await call.decoded(SentPolicy)
     return call.respond(await call.store.retention.set(name=call.ids["name"], **msgspec.structs.asdict(sent)))
 
 

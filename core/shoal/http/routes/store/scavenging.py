@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from shoal.errors import Forbidden, StreamNotFound, StreamTombstoned
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.params import NoQuery, Text, Version
+from shoal.http.protocol.params import NoQuery, Pattern, Text, Version
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.retention import ArchiveName
 from shoal.http.routes.store.subscriptions import own_names
@@ -62,7 +62,7 @@ class Matching(msgspec.Struct, frozen=True, kw_only=True):
     that value as `from`.
     """
 
-    pattern: Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
+    pattern: Pattern
     from_: Annotated[Text, Meta(description="The id of the stream to begin with.")] | None = msgspec.field(
         name="from", default=None
     )
@@ -82,7 +82,7 @@ ROUTES: Final = RouteTable()
 )
 async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove the oldest events of the stream."""
-    sent = await call.decoded(SentRemoval, call.context.limits)
+    sent = await call.decoded(SentRemoval)
     await call.check_bounds({"before": sent.before})
     done = await call.store.streams.scavenge(call.stream_id, **msgspec.structs.asdict(sent))
     (shown,) = await _without_other_names(call, [done])
@@ -104,7 +104,7 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
             f"the token is for the streams {', '.join(call.access.patterns)}: send one of these patterns or a narrower "
             "one"
         )
-    sent = await call.decoded(SentRemoval, call.context.limits)
+    sent = await call.decoded(SentRemoval)
     await call.check_bounds({"before": sent.before})
     requested = msgspec.structs.asdict(sent)
     requested["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)

@@ -16,21 +16,20 @@ from msgspec import UNSET, Meta, UnsetType
 from shoal.base.text import escape_formulas
 from shoal.errors import InvalidRequest
 from shoal.http.formats import responses
-from shoal.http.protocol import pacing
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import CSV, PLAIN
 from shoal.http.protocol.params import (
     WITHOUT_DEFAULT,
     PageLimit,
+    Pattern,
     Position,
     ReadQuery,
     Since,
     Text,
     Until,
-    with_plus,
 )
 from shoal.http.protocol.routing import Response, RouteTable
-from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
+from shoal.model.encoding.names import check_event_type, check_text
 from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
 from shoal.model.time.timestamps import Span, parse_timestamp
@@ -45,7 +44,6 @@ SEARCHED_STREAMS: Final = 1_000
 MAX_LATEST: Final = 200
 LATEST_AT_ONCE: Final = 25
 
-Pattern = Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
 Field = Annotated[
     Text,
     Meta(description="A path into `data` with dots between keys, or a JSON pointer if it begins with `/`."),
@@ -179,8 +177,7 @@ ROUTES: Final = RouteTable()
 async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
     """Respond with a field over time."""
     checked = _checked(query, call.context.limits)
-    if query.stream is not None:
-        call.access.check(query.stream)
+    call.check_stream(query.stream)
     scope = Scope(call.access.patterns, call.access.names_system(query.stream or query.stream_pattern))
     in_csv = call.media == CSV or query.format == "csv"
     if query.stream_pattern is None:
@@ -230,16 +227,18 @@ def _point(start_us: int, summary: Summary) -> SeriesPoint:
     )
 
 
-async def _series_of_streams(call: Call, asked: SeriesRead, query: SeriesQuery, scope: Scope) -> SeriesPoints:
+async def _series_of_streams(
+    call: Call, requested: SeriesRead, query: SeriesQuery, scope: Scope
+) -> SeriesPoints:
     """Return a page with a series for each stream that matches the pattern and has values."""
-    search = StreamSearch(pattern=asked.stream_pattern, after=asked.after)
+    search = StreamSearch(pattern=requested.stream_pattern, after=requested.after)
     names = await call.store.scans.stream_ids(search, scope, SEARCHED_STREAMS + 1)
     following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
-    limit = min(asked.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
+    limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
     # The range must also cover the first stream of the next page, or that page would not be noticed.
     span = await _shared_span(call, query, queries, scope, limit + 1)
-    previous = asked.previous and query.since_us is not None
+    previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
     sampled, without_value = False, 0
     suggested: tuple[str, ...] = ()
@@ -307,13 +306,7 @@ async def _csv(
     for start_us in sorted(rows):
         table.writerows(rows.pop(start_us))
         await asyncio.sleep(0)
-    described = call.context.reply_headers(call.store) | {"Content-Type": f"{CSV}; charset=utf-8"} | headers
-    body = text.getvalue().encode()
-    return (
-        pacing.Paced(body, described)
-        if len(body) > pacing.LARGE_BYTES
-        else web.Response(body=body, headers=described)
-    )
+    return call.respond_with_bytes(text.getvalue().encode(), f"{CSV}; charset=utf-8", headers)
 
 
 def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
@@ -324,8 +317,6 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
         )
     if query.type is not None:
         check_event_type(query.type, limits, "type")
-    if query.stream is not None:
-        check_stream_id(query.stream, limits, "stream")
     if query.stream_pattern is not None:
         check_text(query.stream_pattern, limits.stream_id_bytes, "stream_pattern")
         if query.stream is not None:
@@ -347,8 +338,8 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
         None if query.max_field is None else field_path(query.max_field, "max_field"),
         query.states,
     )
-    since_us = None if query.since is None else parse_timestamp(with_plus(query.since), "from")
-    until_us = None if query.until is None else parse_timestamp(with_plus(query.until), "until")
+    since_us = None if query.since is None else parse_timestamp(query.since, "from")
+    until_us = None if query.until is None else parse_timestamp(query.until, "until")
     return SeriesQuery(query.type, query.stream, fields, since_us, until_us, min(query.points, MAX_POINTS))
 
 

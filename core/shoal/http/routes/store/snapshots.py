@@ -61,10 +61,7 @@ async def save(call: Call, query: NoQuery) -> web.StreamResponse:
     limits = call.context.limits
     check_writable_stream_id(call.stream_id, limits)
     raw, content_type = await call.body(), call.request.headers.get("Content-Type")
-    if len(raw) <= bodies.LARGE_BYTES:
-        payloads = _payloads(raw, content_type, limits)
-    else:
-        payloads = await call.context.bodies.in_thread(_payloads, raw, content_type, limits)
+    payloads = await call.context.bodies.parse(_payloads, raw, content_type, limits)
     store = call.store
     await store.snapshots.save_encoded(SaveSnapshot(store.name, call.stream_id, call.version, *payloads))
     return web.Response(status=204)

@@ -7,7 +7,7 @@ from typing import Final
 
 from aiohttp import web
 
-from shoal.errors import InvalidRequest, NotFound
+from shoal.errors import NotFound
 from shoal.http.formats import responses
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
@@ -50,8 +50,7 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a store. Also succeeds if it exists."""
     context, name = call.context, call.store_name
-    if await call.body():
-        raise InvalidRequest("a request to create a store must be sent without a body", pointer="")
+    await call.refuse_body("a request to create a store")
     new = name not in context.node.stores
     await context.node.create_store(name)
     return call.respond(_shown(call.store), status=201 if new else 200)

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Any, Final, Literal
+from typing import Any, Final, Literal
 from urllib.parse import quote
 
 import msgspec
 from aiohttp import web
-from msgspec import Meta
 
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned, WrongExpectedVersion
 from shoal.http.formats import ndjson, responses, sse
@@ -19,13 +18,13 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import (
     ExpectedVersion,
     PageLimit,
+    Pattern,
     ReadQuery,
     Since,
     Text,
     Time,
     Until,
     Version,
-    with_plus,
 )
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model import event_json
@@ -66,7 +65,7 @@ class StreamListing(ReadQuery, frozen=True, kw_only=True):
     """
 
     prefix: Text | None = None
-    pattern: Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")] | None = None
+    pattern: Pattern | None = None
     after: Text | None = None
     limit: PageLimit | None = None
     system: bool = False
@@ -115,7 +114,7 @@ ROUTES: Final = RouteTable()
 async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     """Respond with one page, an NDJSON stream or live server-sent events, depending on `Accept`."""
     resumed = await sse.last_event_id(call)
-    since, until = with_plus(query.since), with_plus(query.until)
+    since, until = query.since, query.until
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         preconditions.check_known(call.request, ())  # a live response has no ETag
@@ -184,8 +183,7 @@ async def read_event(call: Call, query: ReadQuery) -> web.StreamResponse:
 )
 async def version_at(call: Call, query: VersionAt) -> web.StreamResponse:
     """The version that the stream had at a given time."""
-    at = with_plus(query.at) or ""
-    version = await call.store.streams.version_at(call.stream_id, at, consistency="local")
+    version = await call.store.streams.version_at(call.stream_id, query.at, consistency="local")
     return call.respond_with_data(responses.Versioned(version))
 
 
@@ -284,13 +282,12 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
 )
 async def aggregate(call: Call, query: Folding) -> web.StreamResponse:
     """The stream folded into one state."""
-    until = with_plus(query.until)
     result = await call.store.aggregate(
         call.stream_id,
         finalize=query.finalize,
         fold=query.fold,
         at=query.at,
-        until=until,
+        until=query.until,
         consistency="local",
         exact=query.exact,
     )

@@ -89,7 +89,7 @@ async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
 )
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a subscription. Also succeeds if it exists with the same definition."""
-    sent = await call.decoded(bodies.SentSubscription, call.context.limits)
+    sent = await call.decoded(bodies.SentSubscription)
     _check_own(call.access, sent.type, sent.selector)
     try:
         made, new = await call.store.subscriptions.create_or_find(call.subscription, sent.fields)
@@ -116,7 +116,7 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
 )
 async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     """Change options of a subscription."""
-    sent = await call.decoded(bodies.SentOptions, call.context.limits)
+    sent = await call.decoded(bodies.SentOptions)
     changed = await call.store.subscriptions.change(call.subscription, sent.fields, _check_of(call))
     return call.respond(bodies.stored(changed))
 
@@ -140,8 +140,8 @@ async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
     """Lease events to a consumer. Stops waiting for events when the client disconnects."""
-    sent = await call.decoded(bodies.SentPull, call.context.limits)
-    sent.check(call.context.limits)
+    sent = await call.decoded(bodies.SentPull)
+    bodies.check_consumer(sent.consumer, call.context.limits)
     return await _respond_with_leases(call, await _lease(call, sent))
 
 
@@ -206,7 +206,7 @@ async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
 )
 async def ack(call: Call, query: NoQuery) -> web.StreamResponse:
     """Acknowledge the given events atomically."""
-    sent = await call.decoded(bodies.Acks, call.context.limits)
+    sent = await call.decoded(bodies.Acks)
     sent.check(call.context.limits)
     return call.respond(Checkpoint(await _acked(call, sent)))
 
@@ -235,7 +235,7 @@ async def _acked(call: Call, sent: bodies.Acks) -> int:
 )
 async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
     """Retry, park or skip the given events atomically."""
-    sent = await call.decoded(bodies.SentNack, call.context.limits)
+    sent = await call.decoded(bodies.SentNack)
     sent.check()
     checkpoint = await (await _own(call)).nack(
         call.subscription, sent.leases, sent.action, sent.delay_ms, sent.reason
@@ -255,7 +255,7 @@ async def nack(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     """Renew the given leases atomically."""
-    sent = await call.decoded(bodies.SentExtension, call.context.limits)
+    sent = await call.decoded(bodies.SentExtension)
     return call.respond(Checkpoint(await (await _own(call)).extend(call.subscription, sent.leases)))
 
 
@@ -270,7 +270,7 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     """Hold the request open while the consumer runs. If the connection closes early, treat the consumer as dead."""
-    sent = await call.decoded(bodies.SentKeepAlive, call.context.limits)
+    sent = await call.decoded(bodies.SentKeepAlive)
     bodies.check_consumer(sent.consumer, call.context.limits)
     attending = (await _own(call)).keep_alive(call.subscription, sent.consumer, sent.wait_ms)
     return call.respond(Attended(await cancellation.run(call, attending, None)))
@@ -287,7 +287,7 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
     """Release all leases of a consumer. Also succeeds if the consumer is not known."""
-    sent = await call.decoded(bodies.SentLeave, call.context.limits)
+    sent = await call.decoded(bodies.SentLeave)
     bodies.check_consumer(sent.consumer, call.context.limits)
     await (await _own(call)).leave(call.subscription, sent.consumer)
     return web.Response(status=204)
@@ -315,8 +315,7 @@ async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
 )
 async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     """Deliver parked events again."""
-    if await call.body():
-        raise InvalidRequest("a replay request must not have a body", pointer="")
+    await call.refuse_body("a replay request")
     replayed = await call.store.subscriptions.replay_parked(
         call.subscription, query.limit, _check_of(call), position=query.position
     )
@@ -353,7 +352,7 @@ async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
 )
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
     """Restart the subscription's delivery from the given position."""
-    sent = await call.decoded(bodies.SentReset, call.context.limits)
+    sent = await call.decoded(bodies.SentReset)
     return call.respond(
         bodies.stored(await call.store.subscriptions.reset(call.subscription, sent.to, _check_of(call)))
     )

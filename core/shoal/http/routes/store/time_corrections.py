@@ -77,7 +77,7 @@ async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def add(call: Call, query: NoQuery) -> web.StreamResponse:
     """Correct the `clock_time` of a range of events. Nothing else about them changes."""
-    sent = await call.decoded(SentCorrection, call.context.limits)
+    sent = await call.decoded(SentCorrection)
     new = Correction(sent.id or uuid4().hex[:8], sent.from_position, sent.to_position, sent.shift_us)
     await call.store.corrections.add(new)
     return call.respond(ShownCorrection(*msgspec.structs.astuple(new)))
