@@ -356,7 +356,7 @@ class Shoald:
         return self._never if self._cluster is None else self._cluster.must_reopen
 
     async def run(self, stop: asyncio.Event) -> None:
-        """Run until `stop` or `must_reopen` is set. Raises the error that made the node or a critical task fail."""
+        """Run until `stop` or `must_reopen` is set. Raises the error that made the node or the supervisor fail."""
         stopping = asyncio.create_task(stop.wait())
         reopening = asyncio.create_task(self.must_reopen.wait())
         failing: set[asyncio.Future[Any]] = {self._node.failed, self._supervisor.failed}

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from shoal import telemetry
-from shoal.errors import AlreadyExists, DiskFull, InternalError, ShuttingDown
-from shoal.server.supervisor import RestartBackoff, Supervisor
+from shoal.errors import AlreadyExists, InternalError, ShuttingDown
+from shoal.server.supervisor import Supervisor
 from shoal.testing.clock import FakeClock
 
 
@@ -32,12 +32,14 @@ class Sleeper:
         await asyncio.sleep(0)
 
 
-def make_supervisor(
-    limit: int = 1000, jitter: Callable[[], float] = lambda: 0.0
-) -> tuple[Supervisor, Sleeper]:
+def make_supervisor(limit: int = 1000) -> tuple[Supervisor, Sleeper]:
     clock = FakeClock()
     sleeper = Sleeper(clock, limit)
-    return Supervisor(clock=clock, sleep=sleeper, jitter=jitter, grace_ms=50), sleeper
+    return Supervisor(clock=clock, sleep=sleeper, grace_ms=50), sleeper
+
+
+def running_tasks(supervisor: Supervisor) -> list[str]:
+    return [name for name, task in supervisor._tasks.items() if not task.done()]
 
 
 @pytest.fixture
@@ -59,18 +61,6 @@ async def test_a_task_that_raises_is_restarted_with_bounded_exponential_backoff(
         supervisor.start("broken", broken)
         await sleeper.full.wait()
     assert sleeper.slept_s == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 30.0, 30.0, 30.0]
-
-
-async def test_jitter_shortens_a_delay_by_up_to_half() -> None:
-    supervisor, sleeper = make_supervisor(limit=2, jitter=lambda: 1.0)
-    async with supervisor:
-        supervisor.start("broken", broken)
-        await sleeper.full.wait()
-    assert sleeper.slept_s == [0.05, 0.1]
-
-
-def test_delays_stay_bounded_after_many_attempts() -> None:
-    assert RestartBackoff().delay_ms(10_000, 0.0) == 30_000
 
 
 async def test_the_backoff_is_reset_after_a_long_run() -> None:
@@ -126,48 +116,17 @@ async def test_a_task_cancelled_by_other_code_is_restarted() -> None:
     assert len(sleeper.slept_s) == 2
 
 
-async def test_a_failed_critical_task_stops_the_process_with_its_reason(
+async def test_the_first_bug_in_the_supervisor_itself_stops_the_process(
     caplog: pytest.LogCaptureFixture, events: list[Any]
 ) -> None:
-    supervisor, sleeper = make_supervisor()
-    async with supervisor:
-        supervisor.start("vital", broken, critical=True)
-        with pytest.raises(InternalError, match="'vital' failed: ValueError") as caught:
+    async with Supervisor(sleep=lambda _: 1 / 0) as supervisor:
+        supervisor.start("first", broken)
+        supervisor.start("second", broken)
+        with pytest.raises(InternalError, match=r"first.*ZeroDivisionError") as caught:
             await supervisor.failed
-        assert isinstance(caught.value.__cause__, ValueError)
-        assert supervisor.names == []
-    assert sleeper.slept_s == []
-    assert caplog.records[0].levelno == logging.ERROR
-    assert events[0][0] == telemetry.TASK_FAILED
-
-
-async def test_a_shoal_error_is_raised_unwrapped() -> None:
-    supervisor, _ = make_supervisor()
-
-    async def run() -> None:
-        raise DiskFull("no room")
-
-    async with supervisor:
-        supervisor.start("vital", run, critical=True)
-        with pytest.raises(DiskFull):
-            await supervisor.failed
-
-
-async def test_the_first_of_two_critical_failures_is_the_reason() -> None:
-    supervisor, _ = make_supervisor()
-    async with supervisor:
-        supervisor.start("first", broken, critical=True)
-        supervisor.start("second", broken, critical=True)
-        with pytest.raises(InternalError, match="first"):
-            await supervisor.failed
-
-
-async def test_a_bug_in_the_supervisor_itself_is_reported() -> None:
-    supervisor, _ = make_supervisor(jitter=lambda: 1 / 0)
-    async with supervisor:
-        supervisor.start("broken", broken)
-        with pytest.raises(InternalError, match="ZeroDivisionError"):
-            await supervisor.failed
+    assert isinstance(caught.value.__cause__, ZeroDivisionError)
+    assert caplog.records[-1].levelno == logging.ERROR
+    assert events[-1][0] == telemetry.TASK_FAILED
 
 
 async def test_close_cancels_all_tasks_and_waits_for_their_cleanup(caplog: pytest.LogCaptureFixture) -> None:
@@ -187,9 +146,9 @@ async def test_close_cancels_all_tasks_and_waits_for_their_cleanup(caplog: pytes
     supervisor.start("down", broken)
     await running.wait()
     await sleeper.full.wait()
-    assert supervisor.names == ["one", "down"]
+    assert running_tasks(supervisor) == ["one", "down"]
     await supervisor.close()
-    assert (cleanups, supervisor.names, supervisor.failed.cancelled()) == (["bye"], [], True)
+    assert (cleanups, running_tasks(supervisor), supervisor.failed.cancelled()) == (["bye"], [], True)
     assert "failed while" not in caplog.text
 
 
@@ -229,7 +188,7 @@ async def test_close_logs_a_task_that_raises_when_cancelled(
     supervisor.start("noisy", run)
     await running.wait()
     await supervisor.close()
-    assert supervisor.names == []
+    assert running_tasks(supervisor) == []
     assert "'noisy' failed while" in caplog.text
 
 
