@@ -11,7 +11,10 @@ from hypothesis import strategies as st
 
 from shoal.base.ids import EventIds
 from shoal.errors import InvalidRequest
-from shoal.model.machine.payload import check_json, content_digest, encode_value, prepare_all
+from shoal.model.encoding.content_digest import content_digest
+from shoal.model.encoding.strict_json import check_json
+from shoal.model.encoding.values import encode_value
+from shoal.model.machine.payload import prepare_all
 from shoal.types import Limits, NewEvent, decode_payload
 
 LIMITS = Limits(depth=4)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from shoal.accel.aggregate import sum_field
 from shoal.aggregator import Overwrite, Sum, aggregate, finalize, foldl, foldr
-from shoal.model.machine.payload import encode_value
+from shoal.model.encoding.values import encode_value
 from shoal.types import Limits
 
 NUMBERS = st.integers(-(10**20), 10**20)

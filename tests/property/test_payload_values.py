@@ -11,7 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.base.tagged import Sum
-from shoal.model.machine.payload import check_json, content_digest, decode_cbor, encode_value
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.content_digest import content_digest
+from shoal.model.encoding.strict_json import check_json
+from shoal.model.encoding.values import encode_value
 from shoal.types import CBOR, Limits, decode_payload
 
 LIMITS = Limits()

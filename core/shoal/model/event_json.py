@@ -14,8 +14,8 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
+from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
-from shoal.model.machine.payload import exact_value
 from shoal.types import CBOR, JSON, Event, Snapshot, timestamp
 
 _EMPTY_OBJECT = Raw(b"{}")

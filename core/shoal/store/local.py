@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Literal, Self
 
-from shoal.model.machine.payload import check_stream_id
+from shoal.model.encoding.names import check_stream_id
 from shoal.store.api import Store, documented_by
 from shoal.store.copies import LocalCopies
 from shoal.store.documents import PrivateDocument, RevisedDocuments

@@ -15,6 +15,8 @@ from shoal.base.clock import Clock
 from shoal.base.ids import EventIds, pack
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import Ambiguous, InvalidRequest, NotFound, StreamNotFound, StreamTombstoned, Timeout
+from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
+from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import (
     CutStream,
     DeleteSnapshots,
@@ -26,12 +28,6 @@ from shoal.model.machine.commands import (
     append_command,
 )
 from shoal.model.machine.head import Head
-from shoal.model.machine.payload import (
-    check_stream_id,
-    check_writable_stream_id,
-    encode_metadata,
-    encode_value,
-)
 from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.reads.query import (

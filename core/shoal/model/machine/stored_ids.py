@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
+from shoal.model.encoding.content_digest import content_digest
 from shoal.model.machine.commands import ProposedEvent
-from shoal.model.machine.payload import content_digest
 from shoal.model.rows import (
     CLOCK_US,
     CONTENT_TYPE,

@@ -10,7 +10,8 @@ from typing import Any
 
 from shoal import telemetry
 from shoal.errors import BodyTooLarge, NotFound
-from shoal.model.machine import payload
+from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
+from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
 from shoal.store.api import Snapshots
 from shoal.store.common.checks import check_range, plain_version
@@ -28,11 +29,11 @@ class LocalSnapshots(Snapshots):
         self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
     ) -> None:
         context = self._context
-        payload.check_writable_stream_id(stream_id, context.limits)
+        check_writable_stream_id(stream_id, context.limits)
         version = plain_version(version)
         check_range("version", version, 0, MAX_VERSION)
-        raw, content_type = payload.encode_value(data, context.limits, "/data")
-        meta, meta_type = payload.encode_metadata(metadata, context.limits, "/metadata")
+        raw, content_type = encode_value(data, context.limits, "/data")
+        meta, meta_type = encode_metadata(metadata, context.limits, "/metadata")
         await self.save_encoded(
             SaveSnapshot(context.name, stream_id, version, raw, content_type, meta, meta_type)
         )
@@ -83,7 +84,7 @@ class LocalSnapshots(Snapshots):
     async def sizes(self, stream_id: str) -> dict[int, int]:
         """Map the version of each of the stream's snapshots to its size in bytes. Awaits no read barrier."""
         context = self._context
-        payload.check_stream_id(stream_id, context.limits)
+        check_stream_id(stream_id, context.limits)
         return await context.read_applied(context.queries.snapshot_sizes, stream_id)
 
     async def delete(self, stream_id: str) -> None:
@@ -106,14 +107,14 @@ class LocalSnapshots(Snapshots):
 
     async def _delete(self, stream_id: str, version: int | None) -> None:
         context = self._context
-        payload.check_writable_stream_id(stream_id, context.limits)
+        check_writable_stream_id(stream_id, context.limits)
         await context.submit(DeleteSnapshots(context.name, stream_id, version), stream_id, 0)
 
     async def _find(
         self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
     ) -> builtins.list[Snapshot]:
         context = self._context
-        payload.check_stream_id(stream_id, context.limits)
+        check_stream_id(stream_id, context.limits)
         find = partial(context.read_applied, context.queries.snapshots, stream_id, version, latest)
         return await context.read_consistently(consistency, find)
 

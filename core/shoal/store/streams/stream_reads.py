@@ -7,7 +7,7 @@ from functools import partial
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import StreamNotFound, StreamTombstoned
-from shoal.model.machine import payload
+from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.head import Head
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.reads.query import Matches
@@ -203,7 +203,7 @@ def listed(
     names: Iterable[str], prefix: str, pattern: str | None, after: str | None, *, system: bool
 ) -> list[str]:
     """Return the stream ids that pass the same filters as `Queries.streams` applies in SQL."""
-    hidden = "" if system or prefix.startswith(payload.SYSTEM_PREFIX) else payload.SYSTEM_PREFIX
+    hidden = "" if system or prefix.startswith(SYSTEM_PREFIX) else SYSTEM_PREFIX
     return [
         name
         for name in (names if pattern is None else filter_by_wildcard(names, pattern))

@@ -19,8 +19,13 @@ from shoal.errors import (
     ShoalError,
     Unavailable,
 )
-from shoal.model.encoding.names import check_stream_id, check_text
-from shoal.model.machine import payload
+from shoal.model.encoding.names import (
+    SYSTEM_PREFIX,
+    check_event_id,
+    check_stream_id,
+    check_text,
+    check_writable_stream_id,
+)
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
 from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
 from shoal.model.machine.retention_policies import archives_of, check_archive
@@ -174,8 +179,8 @@ class LocalStreams(InProcessStreams):
             stream_id, expected = write.stream_id, write.expected_version
             # A stream with rows in memory has a valid id, so skip the check. System streams are always checked, because
             # clients may not append to them.
-            if type(stream_id) is not str or stream_id not in stored or stream_id[0] == payload.SYSTEM_PREFIX:
-                payload.check_writable_stream_id(stream_id, limits)
+            if type(stream_id) is not str or stream_id not in stored or stream_id[0] == SYSTEM_PREFIX:
+                check_writable_stream_id(stream_id, limits)
             if type(expected) is not int or not ANY_VERSION <= expected <= MAX_VERSION:
                 check_expected_version(expected)
             count += len(write.events)
@@ -199,7 +204,7 @@ class LocalStreams(InProcessStreams):
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
-        payload.check_writable_stream_id(stream_id, self._context.limits)
+        check_writable_stream_id(stream_id, self._context.limits)
         expected_version = plain_version(expected_version)
         check_expected_version(expected_version)
         hard = flag("hard", hard)
@@ -301,7 +306,7 @@ class LocalStreams(InProcessStreams):
         consistency: Consistency | None = None,
     ) -> StreamPage:
         context = self._context
-        payload.check_stream_id(stream_id, context.limits)
+        check_stream_id(stream_id, context.limits)
         backward = is_backward(direction)
         if start is not None:
             start = plain_version(start)
@@ -328,7 +333,7 @@ class LocalStreams(InProcessStreams):
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
         context = self._context
-        payload.check_stream_id(stream_id, context.limits)
+        check_stream_id(stream_id, context.limits)
         head = await context.read_consistently(
             consistency,
             partial(stream_reads.find_head, context, stream_id),
@@ -417,9 +422,9 @@ class LocalStreams(InProcessStreams):
     ) -> Event:
         # The `patterns` argument is for the HTTP layer, which limits the search to the streams that a token may read.
         context = self._context
-        payload.check_event_id(event_id, context.limits)
+        check_event_id(event_id, context.limits)
         if stream_id is not None:
-            payload.check_stream_id(stream_id, context.limits)
+            check_stream_id(stream_id, context.limits)
         find = partial(
             context.read_applied, context.queries.events_of_id, pack(event_id), stream_id, patterns
         )
@@ -482,7 +487,7 @@ class LocalStreams(InProcessStreams):
             after = context.memory.state.position if selection.since is None else 0
         source = store_reads.tail_all(context, selection, after)
         if stream_id is not None:
-            payload.check_stream_id(stream_id, context.limits)
+            check_stream_id(stream_id, context.limits)
             source = stream_reads.tail_stream(
                 context, stream_id, after, when, compile_within_stream(selection)
             )

@@ -10,7 +10,8 @@ import cbor2
 import msgspec
 import pytest
 
-from shoal.model.machine.payload import content_digest, encode_value
+from shoal.model.encoding.content_digest import content_digest
+from shoal.model.encoding.values import encode_value
 from shoal.types import BINARY, CBOR, JSON, Limits
 
 LIMITS = Limits()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.machine.payload import check_json
+from shoal.model.encoding.strict_json import check_json
 from shoal.types import Limits
 
 LIMITS = Limits()

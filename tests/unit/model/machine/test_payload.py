@@ -16,14 +16,8 @@ import pytest
 from shoal.base.ids import EventIds
 from shoal.base.tagged import Overwrite, Sum
 from shoal.errors import BodyTooLarge, InvalidRequest
-from shoal.model.machine.payload import (
-    check_media_type,
-    encode_metadata,
-    encode_value,
-    prepare,
-    prepare_all,
-    propose,
-)
+from shoal.model.encoding.values import encode_metadata, encode_value
+from shoal.model.machine.payload import check_media_type, prepare, prepare_all, propose
 from shoal.types import BINARY, CBOR, Limits, NewEvent, decode_payload
 
 LIMITS = Limits()

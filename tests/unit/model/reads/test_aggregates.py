@@ -9,7 +9,7 @@ import pytest
 
 from shoal import aggregator
 from shoal.aggregator import Overwrite, Sum, aggregate, finalize, foldl, foldr
-from shoal.model.machine.payload import encode_value
+from shoal.model.encoding.values import encode_value
 from shoal.types import Event, Limits, NewEvent, Snapshot
 
 
