@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from shoal.base.ids import unpack
-from shoal.errors import EventDeleted, EventIdReused, InvalidRequest, StreamTombstoned
+from shoal.errors import EventDeleted, EventIdReused, StreamTombstoned
 from shoal.model.machine.commands import AppendSkipping, TimedEvent, TimedWrite
-from shoal.model.machine.feature_levels import CONNECTORS
+from shoal.model.machine.feature_levels import CONNECTORS, require_level
 from shoal.model.machine.sizes import proposed_bytes
 from shoal.model.machine.stored_ids import StoredId, digest_of
 from shoal.store.common.ports import Queries
@@ -64,11 +64,8 @@ class LocalCopies:
     async def append(self, copies: list[Copy]) -> dict[int, str]:
         """Append the new events atomically. Returns the reason for each refused event, by its `place`."""
         context = self._context
-        if context.leadership.feature_level < CONNECTORS:
-            raise InvalidRequest(
-                f"receiving from an output needs feature level {CONNECTORS}: run `shoal cluster confirm`",
-                pointer="feature_level",
-            )
+        level = context.leadership.feature_level
+        require_level(level, CONNECTORS, "receiving from an output", pointer="feature_level")
         prefixes = (await self._prefixes()).value
         refused: dict[int, str] = {}
         # A store that sends to other stores may get its own events back, so it filters before it appends. Any other

@@ -11,7 +11,7 @@ from msgspec import Meta
 
 from shoal.errors import AlreadyExists, InvalidRequest, StorageError, TooBusy
 from shoal.model.encoding.names import check_event_type, check_stream_id
-from shoal.model.machine.feature_levels import DASHBOARDS
+from shoal.model.machine.feature_levels import DASHBOARDS, require_level
 from shoal.model.reads.series import field_path
 from shoal.store.local import LocalStore
 from shoal.types import Limits
@@ -64,10 +64,7 @@ async def save_charts(store: LocalStore, charts: Sequence[DashboardChart], revis
     content = msgspec.json.encode(charts)
     for attempt in range(1, _ATTEMPTS + 1):
         await store.read_barrier(None)
-        if store.feature_level < DASHBOARDS:
-            raise InvalidRequest(
-                f"a dashboard needs feature level {DASHBOARDS}: update every node, then run `shoal cluster confirm`"
-            )
+        require_level(store.feature_level, DASHBOARDS, "a dashboard")
         stored = await store.documents.load(_DOCUMENT, _content)
         if stored.value == content:
             return

@@ -9,9 +9,9 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
+from shoal.errors import NotFound, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.machine.commands import RemoveRetention, retention_command
-from shoal.model.machine.feature_levels import CUTS
+from shoal.model.machine.feature_levels import CUTS, require_level
 from shoal.model.machine.retention_policies import (
     archives_of,
     check_policy,
@@ -90,10 +90,7 @@ class LocalRetention(Retention):
             with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
             context.limits,
         )
-        if context.leadership.feature_level < CUTS:
-            raise InvalidRequest(
-                f"retention needs feature level {CUTS}: confirm it with `shoal cluster confirm`"
-            )
+        require_level(context.leadership.feature_level, CUTS, "retention")
         if archive is not None:
             require_archive(context, archive, everywhere=True)
         await context.submit(retention_command(context.name, policy), policy.name, 0)

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from shoal.errors import StorageError
+from shoal.errors import InvalidRequest, StorageError
 
 FIRST_LEVEL: Final = 1
 LATEST_LEVEL: Final = 3
@@ -118,6 +118,16 @@ def understood(level: int) -> int:
             "install the release that was running when that level was confirmed, or a later one"
         )
     return level
+
+
+def require_level(level: int, needed: int, feature: str, *, pointer: str = "", instead: str = "") -> None:
+    """Raise InvalidRequest if the current `level` is too low for `feature`. `instead` names an alternative."""
+    if level < needed:
+        raise InvalidRequest(
+            f"{feature} needs feature level {needed}: update every node, then run `shoal cluster confirm`"
+            + (f", or {instead}" if instead else ""),
+            pointer=pointer,
+        )
 
 
 def changes_between(confirmed: int, wanted: int) -> list[str]:

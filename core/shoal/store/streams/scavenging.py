@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from shoal.errors import InvalidRequest, StreamNotFound, Unavailable
+from shoal.errors import StreamNotFound, Unavailable
 from shoal.model.machine.commands import CutStream
-from shoal.model.machine.feature_levels import ARCHIVES
+from shoal.model.machine.feature_levels import ARCHIVES, require_level
 from shoal.model.machine.head import Head
 from shoal.model.machine.removed_positions import together
 from shoal.model.time.timestamps import Span
@@ -57,11 +57,7 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
 
 def require_archive(context: StoreContext, name: str, *, everywhere: bool = False) -> None:
     """Raise InvalidRequest if the feature level has no archives, and otherwise the errors of `Archives.require`."""
-    if context.leadership.feature_level < ARCHIVES:
-        raise InvalidRequest(
-            f"archives need feature level {ARCHIVES}: confirm it with `shoal cluster confirm`",
-            pointer="archive",
-        )
+    require_level(context.leadership.feature_level, ARCHIVES, "an archive", pointer="archive")
     context.archives.require(name, everywhere=everywhere)
 
 
@@ -100,9 +96,8 @@ async def _archive(
     count = min(end - start, ARCHIVED_EVENTS)
     page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
     if (await live_head(context, stream_id)).life_from != head.life_from:
-        raise StreamNotFound(
-            stream_id
-        )  # it was deleted meanwhile, so the page may hold the events of a new stream
+        # The stream was deleted meanwhile, so the page may hold the events of a new stream.
+        raise StreamNotFound(stream_id)
     # A concurrent removal may have taken the first events, or all of them.
     if not (events := [event for event in page.events if event.version < end]):
         if (first := (await live_head(context, stream_id)).visible_from) < end:

@@ -14,7 +14,6 @@ from shoal.base.ids import pack
 from shoal.errors import (
     Ambiguous,
     BodyTooLarge,
-    InvalidRequest,
     NotFound,
     ShoalError,
     Unavailable,
@@ -27,7 +26,7 @@ from shoal.model.encoding.names import (
     check_writable_stream_id,
 )
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
-from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN
+from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TIMES, SKIP_KNOWN, require_level
 from shoal.model.machine.retention_policies import archives_of, check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
 from shoal.model.machine.subscriptions import output_of
@@ -122,17 +121,16 @@ class LocalStreams(InProcessStreams):
     ) -> Append:
         """Validate the options of an append, and return its command."""
         context = self._context
+        level = context.leadership.feature_level
         for deletion in reuse_ids:
             if deletion is not None:
-                self._check_reuse(deletion)
+                check_range("reuse_ids", deletion, 0, MAX_VERSION)
+                _require_option(level, DELETED_IDS_REFUSED, "reuse_ids", "give the events new ids")
         if skip_known is not False:
-            self._check_skipping(skip_known)
-        if context.leadership.feature_level < OWN_TIMES and has_own_times(writes):
-            raise InvalidRequest(
-                f"occurred_at needs feature level {OWN_TIMES}: confirm it with `shoal cluster confirm`, or put "
-                "the time into the events' metadata",
-                pointer="occurred_at",
-            )
+            check_flag("skip_known", skip_known)
+            _require_option(level, SKIP_KNOWN, "skip_known", "append the events one at a time")
+        if level < OWN_TIMES and has_own_times(writes):
+            _require_option(level, OWN_TIMES, "occurred_at", "put the time into the events' metadata")
         if condition is not None:
             condition = check_condition(condition, context.limits)
         return append_command(context.name, writes, condition, reuse_ids, skip_known=skip_known)
@@ -148,24 +146,6 @@ class LocalStreams(InProcessStreams):
             _emit_failed(command, started, error.code)
             raise
         return _observed(command, submitted, started)
-
-    def _check_reuse(self, deletion: int) -> None:
-        check_range("reuse_ids", deletion, 0, MAX_VERSION)
-        if self._context.leadership.feature_level < DELETED_IDS_REFUSED:
-            raise InvalidRequest(
-                f"reuse_ids needs feature level {DELETED_IDS_REFUSED}: confirm it with `shoal cluster confirm`, or "
-                "give the events new ids",
-                pointer="reuse_ids",
-            )
-
-    def _check_skipping(self, skip_known: object) -> None:
-        check_flag("skip_known", skip_known)
-        if self._context.leadership.feature_level < SKIP_KNOWN:
-            raise InvalidRequest(
-                f"skip_known needs feature level {SKIP_KNOWN}: confirm it with `shoal cluster confirm`, or append "
-                "the events one at a time",
-                pointer="skip_known",
-            )
 
     def _check_writes(self, writes: list[Write]) -> tuple[int, bool]:
         """Validate the writes. Return how many bytes of memory they take, and whether an event has its own time."""
@@ -245,11 +225,7 @@ class LocalStreams(InProcessStreams):
         for name, value in (("require_snapshot", require_snapshot), ("force", force), ("dry_run", dry_run)):
             flag(name, value)
         self._check_archive(archive)
-        if context.leadership.feature_level < CUTS:
-            raise InvalidRequest(
-                f"removing the beginning of a stream needs feature level {CUTS}: confirm it with "
-                "`shoal cluster confirm`"
-            )
+        require_level(context.leadership.feature_level, CUTS, "removing the beginning of a stream")
         await context.read_barrier(None)
         await check_bounds(self, {"before": before}, "local")
         head = await stream_reads.live_head(context, stream_id)
@@ -497,6 +473,10 @@ class LocalStreams(InProcessStreams):
             if head is not None:
                 await context.wait_beyond(head, deletes)
                 deletes = context.memory.deletes
+
+
+def _require_option(level: int, needed: int, option: str, instead: str) -> None:
+    require_level(level, needed, option, pointer=option, instead=instead)
 
 
 async def _observed(command: Append, submitted: Awaitable[AppendedMany], started_ns: int) -> AppendedMany:

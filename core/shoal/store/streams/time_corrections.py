@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from shoal.errors import InvalidRequest
 from shoal.model.machine.commands import CorrectTimes
-from shoal.model.machine.feature_levels import TIMES_CORRECTED
+from shoal.model.machine.feature_levels import TIMES_CORRECTED, require_level
 from shoal.model.time.corrections import Correction, Corrections
 from shoal.store.pipeline.context import StoreContext
 
@@ -30,10 +29,7 @@ class LocalCorrections:
 
     async def _change(self, command: CorrectTimes) -> None:
         context = self._context
-        if context.leadership.feature_level < TIMES_CORRECTED:
-            raise InvalidRequest(
-                f"corrections need feature level {TIMES_CORRECTED}: confirm it with `shoal cluster confirm`"
-            )
+        require_level(context.leadership.feature_level, TIMES_CORRECTED, "a correction")
         await context.submit(command, "", 0)
         await context.read_applied(_nothing)  # waits until this node's database has the change
 
