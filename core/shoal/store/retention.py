@@ -9,13 +9,16 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from shoal.errors import NotFound, ShoalError, StreamNotFound, StreamTombstoned
+from msgspec.structs import astuple
+
+from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS, require_level
 from shoal.model.machine.retention_policies import (
     archives_of,
     check_policy,
     end_behind_snapshot,
+    policy_named,
     with_archive,
     with_conflicts,
 )
@@ -97,10 +100,7 @@ class LocalRetention(Retention):
         return await self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
-        for policy in await self.list():
-            if policy.name == name:
-                return await self._plan(policy)
-        raise NotFound(f"there is no retention policy {name!r}", retention=name)
+        return await self._plan(policy_named(await self.list(), name))
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         await self._context.read_barrier(None)
@@ -129,12 +129,7 @@ class LocalRetention(Retention):
             notes.append(f"old events also stay in {blocked - NOTES_MAX:,} more streams")
         notes += filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
         plan = RetentionPlan(
-            policy.name,
-            policy.pattern,
-            policy.max_age_ms,
-            policy.max_count,
-            policy.max_bytes,
-            policy.archive,
+            *astuple(policy),
             streams=streams,
             events=events,
             bytes=size,
@@ -172,21 +167,13 @@ class LocalRetention(Retention):
 
     async def _surpluses(self, policy: RetentionPolicy, before_us: int | None) -> AsyncIterator[_Found]:
         """Yield the events that the policy would remove from each matching stream."""
-        context, after = self._context, None
-        system = policy.pattern.startswith("$")
-        while True:
-            page = await self._streams.list_page(
-                "", policy.pattern, after, context.limits.page_events, system=system, consistency="local"
-            )
-            for stream in page.streams:
-                try:
-                    found = await self._surplus(policy, stream, before_us)
-                except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                    continue
-                yield found
-            if page.next is None:
-                return
-            after = page.next
+        page_streams = self._context.limits.page_events
+        async for stream in self._streams.matching(policy.pattern, None, page_streams, "local"):
+            try:
+                found = await self._surplus(policy, stream, before_us)
+            except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                continue
+            yield found
 
     async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
         """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
@@ -271,9 +258,8 @@ class LocalRetention(Retention):
                     )
                 except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                     continue
-                except (
-                    ArchiveUnavailable
-                ) as error:  # health reports it, and streams without this archive continue
+                except ArchiveUnavailable as error:
+                    # The health report shows the error, and streams without this archive continue.
                     failed.add(error.facts["archive"])
                 else:
                     removed += done.events

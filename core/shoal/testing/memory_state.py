@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
+from shoal.accel.filter import compile_wildcard
 from shoal.base.clock import Clock
+from shoal.base.ids import pack
 from shoal.errors import OtherHistory
-from shoal.model.machine.commands import CorrectTimes
-from shoal.model.machine.head import Head
+from shoal.model.machine.head import Head, require_live
 from shoal.model.machine.machine import (
     RowsAppended,
     SnapshotSaved,
@@ -32,17 +33,21 @@ from shoal.model.reads.query import (
     check_reached,
     compile_query,
 )
+from shoal.model.reads.related_ids import related_ids
 from shoal.model.rows import (
     EVENT_ID,
     EVENT_TYPE,
+    METADATA,
+    METADATA_TYPE,
     POSITION,
     STREAM_ID,
     TAGS,
     VERSION,
     Row,
 )
-from shoal.model.time.corrections import Correction, Corrections, corrected_rows
+from shoal.model.time.corrections import corrected_rows
 from shoal.model.time.timestamps import ALWAYS, Span, happened
+from shoal.store.common.ports import Scope
 from shoal.types import (
     AppendedMany,
     Query,
@@ -97,6 +102,10 @@ class Memory:
         if history and history != self.history:
             raise OtherHistory(history, self.history)
         check_reached(position, self.state.position, pointer)
+
+    def live_head(self, stream_id: str) -> Head:
+        """Return the head of a stream that has readable events. Raises StreamNotFound, StreamTombstoned."""
+        return require_live(stream_id, self.head(stream_id))
 
     def readable(self) -> list[Row]:
         """The rows that are not deleted, ordered by position."""
@@ -161,21 +170,28 @@ class Memory:
             del self.saved[key]
 
 
-class MemoryCorrections:
-    """The in-memory counterpart of shoal.store.streams.time_corrections.LocalCorrections."""
+class MemoryLookups:
+    """Implements `Lookups` by scanning rows."""
 
-    def __init__(self, memory: Memory) -> None:
-        self._memory = memory
+    def __init__(self, rows: list[Row], scope: Scope) -> None:
+        matchers = [compile_wildcard(pattern) for pattern in scope.patterns or ("*",)]
+        self._rows = {row[POSITION]: row for row in rows if any(match(row[STREAM_ID]) for match in matchers)}
 
-    @property
-    def all(self) -> Corrections:
-        return self._memory.state.corrections
+    def positions_of(self, event_id: str, stream_id: str | None = None) -> list[int]:
+        packed = pack(event_id)
+        return [
+            at
+            for at, row in self._rows.items()
+            if row[EVENT_ID] == packed and stream_id in (None, row[STREAM_ID])
+        ]
 
-    async def add(self, new: Correction) -> None:
-        await self._memory.run(CorrectTimes(self._memory.name, new=new))
+    def row_at(self, position: int) -> Row:
+        return self._rows[position]
 
-    async def take_back(self, correction_id: str) -> None:
-        await self._memory.run(CorrectTimes(self._memory.name, back=correction_id))
+    def related(self, key: str, value: str, low: int, high: int) -> Iterator[Row]:
+        for at, row in self._rows.items():
+            if low <= at <= high and related_ids(row[METADATA], row[METADATA_TYPE]).get(key) == value:
+                yield row
 
 
 def selected(matches: Callable[[str, str, Sequence[str]], bool], row: Row, when: Span = ALWAYS) -> bool:

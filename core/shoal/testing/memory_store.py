@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import AsyncGenerator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Literal, Self
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
+from msgspec.structs import astuple, replace
+
+from shoal.accel.filter import compile_wildcard
 from shoal.base.clock import Clock
-from shoal.base.ids import EventIds, pack
+from shoal.base.ids import EventIds
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import Ambiguous, InvalidRequest, NotFound, StreamNotFound, StreamTombstoned, Timeout
+from shoal.errors import InvalidRequest, StreamTombstoned, Timeout
 from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
-from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import (
+    CorrectTimes,
     CutStream,
     DeleteSnapshots,
     DeleteStream,
@@ -27,8 +30,12 @@ from shoal.model.machine.commands import (
     Write,
     append_command,
 )
-from shoal.model.machine.head import Head
-from shoal.model.machine.retention_policies import check_policy, end_behind_snapshot, with_conflicts
+from shoal.model.machine.retention_policies import (
+    check_policy,
+    end_behind_snapshot,
+    policy_named,
+    with_conflicts,
+)
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
 from shoal.model.reads.query import (
     check_condition,
@@ -37,17 +44,20 @@ from shoal.model.reads.query import (
     scope_of,
 )
 from shoal.model.rows import (
-    EVENT_ID,
     POSITION,
     STREAM_ID,
     VERSION,
 )
+from shoal.model.time.corrections import Correction, Corrections
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, parse_timestamp, span_of
-from shoal.store.api import Retention, Snapshots, Store, documented_by
-from shoal.store.common.checks import check_writes, plain_version
+from shoal.store.api import Retention, Store, documented_by
+from shoal.store.common.causation_walk import Lookups, find
+from shoal.store.common.checks import check_writes, flag, plain_version
+from shoal.store.common.ports import Scope
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
+from shoal.store.streams.causation import InProcessCausation
 from shoal.store.streams.in_process import InProcessStreams
 from shoal.store.streams.removals import (
     check_removal,
@@ -55,8 +65,9 @@ from shoal.store.streams.removals import (
     first_recent,
     require_cover,
 )
-from shoal.testing.memory_causation import MemoryCausation
-from shoal.testing.memory_state import Memory, MemoryCorrections, selected
+from shoal.store.streams.snapshots import InProcessSnapshots
+from shoal.store.streams.stream_reads import listed
+from shoal.testing.memory_state import Memory, MemoryLookups, selected
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -81,6 +92,9 @@ from shoal.types import (
 
 if TYPE_CHECKING:
     from shoal.store.subscriptions.subscriptions import LocalSubscriptions
+
+
+T = TypeVar("T")
 
 
 class MemoryStreams(InProcessStreams):
@@ -122,7 +136,7 @@ class MemoryStreams(InProcessStreams):
         **_: Any,
     ) -> StreamPage:
         await check_bounds(self, {"since": since, "until": until}, None)
-        head, when = self._head(stream_id), between(since, until) or ALWAYS
+        head, when = self._memory.live_head(stream_id), between(since, until) or ALWAYS
         rows = [
             row for row in self._memory.readable() if row[STREAM_ID] == stream_id and when.has(happened(row))
         ]
@@ -133,14 +147,6 @@ class MemoryStreams(InProcessStreams):
         at = rows[count][VERSION] if len(rows) > count else None
         events = [Event.of_row(row) for row in rows[:count]]
         return StreamPage(stream_id, head.version, events, at, head.begins_at)
-
-    def _head(self, stream_id: str) -> Head:
-        head = self._memory.head(stream_id)
-        if head is not None and head.tombstoned:
-            raise StreamTombstoned(stream_id)
-        if head is None or not head.live:
-            raise StreamNotFound(stream_id)
-        return head
 
     async def read_events(
         self,
@@ -177,7 +183,8 @@ class MemoryStreams(InProcessStreams):
         history: str | None = None,
         **_: Any,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
-        memory, matches = self._memory, compile_filter(check_filter(selection, self._limits))
+        memory, selection = self._memory, check_filter(selection, self._limits)
+        matches = compile_filter(selection if stream_id is None else replace(selection, system=True))
         when = beginning_of(selection)
         await check_bounds(self, {"since": selection.since}, None, scope_of(selection))
         position = (memory.state.position if when == ALWAYS else 0) if after is None else after
@@ -200,23 +207,8 @@ class MemoryStreams(InProcessStreams):
     async def find_event(
         self, event_id: str, stream_id: str | None = None, *, patterns: tuple[str, ...] = (), **_: Any
     ) -> Event:
-        packed = pack(event_id)
-        found = [
-            row
-            for row in self._memory.readable()
-            if row[EVENT_ID] == packed and stream_id in (None, row[STREAM_ID])
-        ]
-        found = [
-            row for row in found if any(compile_wildcard(each)(row[STREAM_ID]) for each in patterns or ("*",))
-        ]
-        if not found:
-            raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
-        if len(found) > 1:
-            candidates = [{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in found]
-            raise Ambiguous(
-                f"{len(found)} streams have an event with the id {event_id!r}", candidates=candidates
-            )
-        return Event.of_row(found[0])
+        lookups = MemoryLookups(self._memory.readable(), Scope(patterns))
+        return Event.of_row(find(lookups, event_id, stream_id))
 
     async def get_version(self, stream_id: str, **_: Any) -> int:
         head = self._memory.head(stream_id)
@@ -232,23 +224,18 @@ class MemoryStreams(InProcessStreams):
         system: bool = False,
         **_: Any,
     ) -> StreamsPage:
-        matches = compile_wildcard("*" if pattern is None else pattern)
-        found = [
-            StreamInfo(stream_id, head.version)
-            for stream_id, head in sorted(self._memory.heads.items(), key=lambda item: item[0].encode())
-            if head.live
-            and stream_id.startswith(prefix)
-            and matches(stream_id)
-            and (system or not stream_id.startswith("$"))
-            and (after is None or stream_id.encode() > after.encode())
-        ]
+        heads = self._memory.heads
+        names = sorted(listed(heads, prefix, pattern, after, system=system))
+        found = [StreamInfo(name, heads[name].version) for name in names if heads[name].live]
         return StreamsPage(found[:count], found[count - 1].stream_id if len(found) > count else None)
 
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
         check_writable_stream_id(stream_id, self._limits)
-        await self._memory.run(DeleteStream(self._memory.name, stream_id, expected_version, hard))
+        await self._memory.run(
+            DeleteStream(self._memory.name, stream_id, expected_version, flag("hard", hard))
+        )
 
     async def scavenge(
         self,
@@ -267,7 +254,7 @@ class MemoryStreams(InProcessStreams):
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)
-        head = self._head(stream_id)
+        head = self._memory.live_head(stream_id)
         recent = None
         if before is not None:
             await check_bounds(self, {"before": before}, None)
@@ -286,67 +273,58 @@ class MemoryStreams(InProcessStreams):
         return Scavenged(stream_id, stop, len(rows), size, end - stop, dry_run)
 
 
-class MemorySnapshots(Snapshots):
+class MemorySnapshots(InProcessSnapshots):
     """`shoal.store.api.Snapshots` over a dict."""
 
     def __init__(self, memory: Memory, limits: Limits) -> None:
+        super().__init__(memory.name, limits)
         self._memory = memory
-        self._limits = limits
 
-    async def save(
-        self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
-    ) -> None:
-        raw, content_type = encode_value(data, self._limits, "/data")
-        metadata_raw, metadata_type = encode_metadata(metadata, self._limits)
-        await self.save_encoded(
-            SaveSnapshot(
-                self._memory.name,
-                stream_id,
-                plain_version(version),
-                raw,
-                content_type,
-                metadata_raw,
-                metadata_type,
-            )
-        )
-
-    async def save_encoded(self, command: SaveSnapshot) -> None:
-        """Save a snapshot whose payload is already checked and encoded."""
+    async def _submit(self, command: SaveSnapshot | DeleteSnapshots, _size: int) -> None:
         await self._memory.run(command)
 
-    async def load(self, stream_id: str, **_: Any) -> Snapshot:
-        found = await self.list(stream_id)
-        if not found:
-            raise NotFound(f"stream {stream_id!r} has no snapshot", stream_id=stream_id)
-        return found[-1]
-
-    async def load_at(self, stream_id: str, version: int, **_: Any) -> Snapshot:
-        try:
-            return self._memory.saved[stream_id, version]
-        except KeyError:
-            raise NotFound(
-                f"stream {stream_id!r} has no snapshot at {version}", stream_id=stream_id, version=version
-            ) from None
-
-    async def list(self, stream_id: str, **_: Any) -> list[Snapshot]:
-        return [self._memory.saved[key] for key in sorted(self._memory.saved) if key[0] == stream_id]
+    async def _read(
+        self, stream_id: str, version: int | None, _consistency: Consistency | None, *, latest: bool
+    ) -> list[Snapshot]:
+        saved = self._memory.saved
+        found = [saved[key] for key in sorted(saved) if key[0] == stream_id and version in (None, key[1])]
+        return found[-1:] if latest else found
 
     async def sizes(self, stream_id: str) -> dict[int, int]:
         """The size in bytes of each snapshot, by version."""
         saved = await self.list(stream_id)
         return {each.version: len(each.data_raw) + len(each.metadata_raw or b"") for each in saved}
 
-    async def delete(self, stream_id: str) -> None:
-        await self._memory.run(DeleteSnapshots(self._memory.name, stream_id))
 
-    async def delete_at(self, stream_id: str, version: int) -> None:
-        await self._memory.run(DeleteSnapshots(self._memory.name, stream_id, version))
+class MemoryCausation(InProcessCausation):
+    """An in-memory `shoal.store.api.Causation`."""
 
-    async def exists(self, stream_id: str, **_: Any) -> bool:
-        return bool(await self.list(stream_id))
+    def __init__(self, memory: Memory, limits: Limits) -> None:
+        super().__init__(limits)
+        self._memory = memory
 
-    async def exists_at(self, stream_id: str, version: int, **_: Any) -> bool:
-        return (stream_id, version) in self._memory.saved
+    async def _read_barrier(self, consistency: Consistency | None) -> None:
+        """Return at once, because the store has no replicas."""
+
+    async def _read(self, read: Callable[[Lookups], T]) -> T:
+        return read(MemoryLookups(self._memory.readable(), self._scope))
+
+
+class MemoryCorrections:
+    """The in-memory counterpart of shoal.store.streams.time_corrections.LocalCorrections."""
+
+    def __init__(self, memory: Memory) -> None:
+        self._memory = memory
+
+    @property
+    def all(self) -> Corrections:
+        return self._memory.state.corrections
+
+    async def add(self, new: Correction) -> None:
+        await self._memory.run(CorrectTimes(self._memory.name, new=new))
+
+    async def take_back(self, correction_id: str) -> None:
+        await self._memory.run(CorrectTimes(self._memory.name, back=correction_id))
 
 
 class MemoryRetention(Retention):
@@ -374,10 +352,7 @@ class MemoryRetention(Retention):
         return self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
-        for policy in await self.list():
-            if policy.name == name:
-                return self._plan(policy)
-        raise NotFound(f"there is no retention policy {name!r}", retention=name)
+        return self._plan(policy_named(await self.list(), name))
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         return [*self._memory.state.policies]
@@ -404,8 +379,7 @@ class MemoryRetention(Retention):
             streams += left < count
             events += count - left
             size += sum(sizes[: count - left])
-        fields = (policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes)
-        plan = RetentionPlan(*fields, streams=streams, events=events, bytes=size, age_counts=False)
+        plan = RetentionPlan(*astuple(policy), streams=streams, events=events, bytes=size, age_counts=False)
         return with_conflicts(plan, self._memory.state.policies)
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.model.machine.commands import Write
 from shoal.model.machine.deleted_ids import Deletion
 from shoal.types import NO_STREAM
@@ -46,6 +47,15 @@ class Head(msgspec.Struct, frozen=True, gc=False):
     def begins_at(self) -> int | None:
         """The first readable version if the stream's oldest events were removed, otherwise None."""
         return self.visible_from if self.visible_from > self.life_from else None
+
+
+def require_live(stream_id: str, head: Head | None) -> Head:
+    """Return `head` if the stream has readable events. Raises StreamTombstoned, StreamNotFound."""
+    if head is not None and head.tombstoned:
+        raise StreamTombstoned(stream_id)
+    if head is None or not head.live:
+        raise StreamNotFound(stream_id)
+    return head
 
 
 def heads_in_turn(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:

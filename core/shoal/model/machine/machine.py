@@ -17,7 +17,6 @@ from shoal.errors import (
     EventDeleted,
     EventIdReused,
     InvalidRequest,
-    StreamNotFound,
     StreamTombstoned,
     WrongExpectedVersion,
 )
@@ -39,7 +38,7 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.deleted_ids import cut, delete
 from shoal.model.machine.duplicates import all_skipped, duplicate_of, with_skipped, without_known
 from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, LATEST_LEVEL
-from shoal.model.machine.head import Head, heads_in_turn
+from shoal.model.machine.head import Head, heads_in_turn, require_live
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.retention_policies import with_policy, without_policy
 from shoal.model.machine.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
@@ -466,11 +465,7 @@ def _retain(state: StoreState, view: View, command: CutStream | PolicyCommand, c
 
 def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> Decision:
     """Remove the oldest events of a stream. The stream's last event is never removed."""
-    head = view.head(command.stream_id)
-    if head is not None and head.tombstoned:
-        raise StreamTombstoned(command.stream_id)
-    if head is None or not head.live:
-        raise StreamNotFound(command.stream_id)
+    head = require_live(command.stream_id, view.head(command.stream_id))
     before = command.before_version
     if not head.visible_from < before <= head.version:
         return _NOTHING
@@ -488,11 +483,7 @@ def _save_snapshot(state: StoreState, view: View, command: SaveSnapshot, clock_u
     get a greater timestamp than the snapshot, so a reader can tell which came first.
     """
     head = view.head(command.stream_id)
-    if head is not None and head.tombstoned:
-        raise StreamTombstoned(command.stream_id)
-    if head is not None and not head.live:
-        raise StreamNotFound(command.stream_id)
-    if head is not None and command.version < head.life_from:
+    if head is not None and command.version < require_live(command.stream_id, head).life_from:
         raise InvalidRequest(
             f"version {command.version} was deleted: the stream now begins at version {head.life_from}",
             pointer="version",

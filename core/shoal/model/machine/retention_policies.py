@@ -135,6 +135,13 @@ def with_policy(
 
 def without_policy(policies: tuple[RetentionPolicy, ...], name: str) -> tuple[RetentionPolicy, ...]:
     """Return `policies` without the policy called `name`. Raises NotFound."""
-    if all(each.name != name for each in policies):
-        raise NotFound(f"there is no retention policy {name!r}", retention=name)
-    return tuple(each for each in policies if each.name != name)
+    removed = policy_named(policies, name)
+    return tuple(each for each in policies if each is not removed)
+
+
+def policy_named(policies: Sequence[RetentionPolicy], name: str) -> RetentionPolicy:
+    """Return the policy called `name`. Raises NotFound."""
+    for policy in policies:
+        if policy.name == name:
+            return policy
+    raise NotFound(f"there is no retention policy {name!r}", retention=name)

@@ -97,15 +97,19 @@ class Lookups(Protocol):
 def find(lookups: Lookups, event_id: str, stream_id: str | None) -> Row:
     """Return the one event with this id. Raises NotFound and Ambiguous."""
     positions = lookups.positions_of(event_id, stream_id)
-    if not positions:
+    return only_row(event_id, len(positions), map(lookups.row_at, positions[:_CANDIDATES]))
+
+
+def only_row(event_id: str, count: int, rows: Iterator[Row]) -> Row:
+    """Return the first of `rows` if `count`, the number of events with this id, is 1. Raises NotFound and Ambiguous."""
+    if not count:
         raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
-    if len(positions) > 1:
-        rows = map(lookups.row_at, positions[:_CANDIDATES])
+    if count > 1:
         raise Ambiguous(
-            f"{len(positions)} streams have an event {event_id!r}; pass stream= to choose the stream",
+            f"{count} streams have an event {event_id!r}; pass stream= to choose the stream",
             candidates=[{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in rows],
         )
-    return lookups.row_at(positions[0])
+    return next(rows)
 
 
 def _causation_id(row: Row) -> str | None:

@@ -98,14 +98,6 @@ class StoreMemory:
 
     # -- heads -----------------------------------------------------------------------------------
 
-    def knows(self, stream_id: str) -> bool:
-        """Whether the stream's head is in memory."""
-        return stream_id in self.heads
-
-    def head(self, stream_id: str) -> Head | None:
-        """The head of a stream. Raises KeyError if it is not in memory."""
-        return self.heads[stream_id]
-
     def learn(self, stream_id: str, head: Head | None) -> None:
         """Cache a stream head that was read from SQLite to evaluate a log entry. Only the sequencer may call this."""
         self.heads.setdefault(stream_id, head)

@@ -45,6 +45,7 @@ from shoal.types import (
     Query,
     Scavenged,
     ScavengedStreams,
+    StreamInfo,
     StreamWrite,
 )
 
@@ -169,7 +170,7 @@ class InProcessStreams(Streams):
         done: list[Scavenged] = []
         uncovered: list[str] = []
         events = visited = 0
-        async for stream_id in self._matching(pattern, start):
+        async for stream_id in self._ids_from(pattern, start):
             slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
             if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
                 return ScavengedStreams(done, uncovered, stream_id)
@@ -203,17 +204,26 @@ class InProcessStreams(Streams):
         if name is not None:
             raise InvalidRequest("this store has no archives", pointer="archive")
 
-    async def _matching(self, pattern: str, start: str | None) -> AsyncIterator[str]:
+    async def _ids_from(self, pattern: str, start: str | None) -> AsyncIterator[str]:
         """Yield the ids of the streams that match `pattern` in ascending order, beginning with `start`."""
         system = pattern.startswith(SYSTEM_PREFIX)
         matches = compile_wildcard(pattern)
         if start is not None and matches(start) and (system or not start.startswith(SYSTEM_PREFIX)):
             yield start
-        after = start
+        async for stream in self.matching(pattern, start, removals.STREAMS_AT_ONCE):
+            yield stream.stream_id
+
+    async def matching(
+        self, pattern: str, after: str | None, page_streams: int, consistency: Consistency | None = None
+    ) -> AsyncIterator[StreamInfo]:
+        """Yield the streams after `after` that match `pattern`. Only a pattern with `$` first finds system streams."""
+        system = pattern.startswith(SYSTEM_PREFIX)
         while True:
-            page = await self.list_page("", pattern, after, removals.STREAMS_AT_ONCE, system=system)
+            page = await self.list_page(
+                "", pattern, after, page_streams, system=system, consistency=consistency
+            )
             for stream in page.streams:
-                yield stream.stream_id
+                yield stream
             if page.next is None:
                 return
             after = page.next

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import time
+from abc import abstractmethod
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
@@ -16,37 +17,46 @@ from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
 from shoal.store.api import Snapshots
 from shoal.store.common.checks import check_range, plain_version
 from shoal.store.pipeline.context import StoreContext
-from shoal.types import MAX_VERSION, Consistency, Snapshot
+from shoal.types import MAX_VERSION, Consistency, Limits, Snapshot
 
 
-class LocalSnapshots(Snapshots):
-    """The snapshots of a store in this process. `shoal.store.api.Snapshots` describes the operations."""
+class InProcessSnapshots(Snapshots):
+    """The snapshot operations that the local store and the in-memory fake share."""
 
-    def __init__(self, context: StoreContext) -> None:
-        self._context = context
+    def __init__(self, store: str, limits: Limits) -> None:
+        self._store = store
+        self._limits = limits
+
+    @abstractmethod
+    async def _submit(self, command: SaveSnapshot | DeleteSnapshots, size: int, /) -> None:
+        """Run a command of `size` bytes."""
+
+    @abstractmethod
+    async def _read(
+        self, stream_id: str, version: int | None, consistency: Consistency | None, /, *, latest: bool
+    ) -> builtins.list[Snapshot]:
+        """Return the stream's `latest` snapshot, the one of `version`, or else all in order of version."""
 
     async def save(
         self, stream_id: str, version: int, data: Any, metadata: Mapping[str, Any] | None = None
     ) -> None:
-        context = self._context
-        check_writable_stream_id(stream_id, context.limits)
-        version = plain_version(version)
-        check_range("version", version, 0, MAX_VERSION)
-        raw, content_type = encode_value(data, context.limits, "/data")
-        meta, meta_type = encode_metadata(metadata, context.limits, "/metadata")
+        check_writable_stream_id(stream_id, self._limits)
+        version = _checked(version)
+        raw, content_type = encode_value(data, self._limits, "/data")
+        meta, meta_type = encode_metadata(metadata, self._limits)
         await self.save_encoded(
-            SaveSnapshot(context.name, stream_id, version, raw, content_type, meta, meta_type)
+            SaveSnapshot(self._store, stream_id, version, raw, content_type, meta, meta_type)
         )
 
     async def save_encoded(self, command: SaveSnapshot) -> None:
         """Save a snapshot whose payload is already checked and encoded."""
         started = time.perf_counter_ns()
-        size, limit = len(command.data) + len(command.metadata or b""), self._context.limits.body_bytes
+        size, limit = len(command.data) + len(command.metadata or b""), self._limits.body_bytes
         if size > limit:
             raise BodyTooLarge(
                 f"data and metadata have {size} bytes, but a snapshot allows at most {limit}", pointer="/data"
             )
-        await self._context.submit(command, command.stream_id, size)
+        await self._submit(command, size)
         self._observe(telemetry.SNAPSHOT_CREATED, command.stream_id, command.version, size, started)
 
     async def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
@@ -62,8 +72,7 @@ class LocalSnapshots(Snapshots):
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
-        version = plain_version(version)
-        check_range("version", version, 0, MAX_VERSION)
+        version = _checked(version)
         found = await self._find(stream_id, version, consistency, latest=False)
         if not found:
             raise NotFound(
@@ -73,27 +82,16 @@ class LocalSnapshots(Snapshots):
             )
         return found[0]
 
-    async def latest_up_to(self, stream_id: str, version: int) -> Snapshot | None:
-        """Return the latest snapshot at or before `version` from which a fold can continue, or None."""
-        context = self._context
-        return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
-
-    async def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
+    async def list(
+        self, stream_id: str, *, consistency: Consistency | None = None
+    ) -> builtins.list[Snapshot]:
         return await self._find(stream_id, None, consistency, latest=False)
-
-    async def sizes(self, stream_id: str) -> dict[int, int]:
-        """Map the version of each of the stream's snapshots to its size in bytes. Awaits no read barrier."""
-        context = self._context
-        check_stream_id(stream_id, context.limits)
-        return await context.read_applied(context.queries.snapshot_sizes, stream_id)
 
     async def delete(self, stream_id: str) -> None:
         await self._delete(stream_id, None)
 
     async def delete_at(self, stream_id: str, version: int) -> None:
-        version = plain_version(version)
-        check_range("version", version, 0, MAX_VERSION)
-        await self._delete(stream_id, version)
+        await self._delete(stream_id, _checked(version))
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
         return bool(await self._find(stream_id, None, consistency, latest=True))
@@ -101,22 +99,17 @@ class LocalSnapshots(Snapshots):
     async def exists_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> bool:
-        version = plain_version(version)
-        check_range("version", version, 0, MAX_VERSION)
-        return bool(await self._find(stream_id, version, consistency, latest=False))
+        return bool(await self._find(stream_id, _checked(version), consistency, latest=False))
 
     async def _delete(self, stream_id: str, version: int | None) -> None:
-        context = self._context
-        check_writable_stream_id(stream_id, context.limits)
-        await context.submit(DeleteSnapshots(context.name, stream_id, version), stream_id, 0)
+        check_writable_stream_id(stream_id, self._limits)
+        await self._submit(DeleteSnapshots(self._store, stream_id, version), 0)
 
     async def _find(
         self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
     ) -> builtins.list[Snapshot]:
-        context = self._context
-        check_stream_id(stream_id, context.limits)
-        find = partial(context.read_applied, context.queries.snapshots, stream_id, version, latest)
-        return await context.read_consistently(consistency, find)
+        check_stream_id(stream_id, self._limits)
+        return await self._read(stream_id, version, consistency, latest=latest)
 
     def _observe(
         self, event: telemetry.EventName, stream_id: str, version: int, size: int, started: int
@@ -125,5 +118,41 @@ class LocalSnapshots(Snapshots):
             telemetry.emit(
                 event,
                 {"duration": time.perf_counter_ns() - started, "size_bytes": size},
-                {"store_id": self._context.name, "stream_id": stream_id, "version": version},
+                {"store_id": self._store, "stream_id": stream_id, "version": version},
             )
+
+
+class LocalSnapshots(InProcessSnapshots):
+    """The snapshots of a store in this process. `shoal.store.api.Snapshots` describes the operations."""
+
+    def __init__(self, context: StoreContext) -> None:
+        super().__init__(context.name, context.limits)
+        self._context = context
+
+    async def _submit(self, command: SaveSnapshot | DeleteSnapshots, size: int) -> None:
+        await self._context.submit(command, command.stream_id, size)
+
+    async def _read(
+        self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
+    ) -> list[Snapshot]:
+        context = self._context
+        find = partial(context.read_applied, context.queries.snapshots, stream_id, version, latest)
+        return await context.read_consistently(consistency, find)
+
+    async def latest_up_to(self, stream_id: str, version: int) -> Snapshot | None:
+        """Return the latest snapshot at or before `version` from which a fold can continue, or None."""
+        context = self._context
+        return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
+
+    async def sizes(self, stream_id: str) -> dict[int, int]:
+        """Map the version of each of the stream's snapshots to its size in bytes. Awaits no read barrier."""
+        context = self._context
+        check_stream_id(stream_id, context.limits)
+        return await context.read_applied(context.queries.snapshot_sizes, stream_id)
+
+
+def _checked(version: int) -> int:
+    """Return the version as a plain int. Raises InvalidRequest."""
+    version = plain_version(version)
+    check_range("version", version, 0, MAX_VERSION)
+    return version

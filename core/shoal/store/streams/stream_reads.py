@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Iterable
 from functools import partial
 
 from shoal.accel.filter import filter_by_wildcard
-from shoal.errors import StreamNotFound, StreamTombstoned
+from shoal.errors import StreamNotFound
 from shoal.model.encoding.names import SYSTEM_PREFIX
-from shoal.model.machine.head import Head
+from shoal.model.machine.head import Head, require_live
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.reads.query import Matches
 from shoal.model.rows import (
@@ -131,36 +131,26 @@ async def read_payloads(
 
 async def live_head(context: StoreContext, stream_id: str) -> Head:
     """The head of a stream that has readable events. Raises StreamNotFound, StreamTombstoned."""
-    head = await find_head(context, stream_id)
-    if head is not None and head.tombstoned:
-        raise StreamTombstoned(stream_id)
-    if head is None or not head.live:
-        raise StreamNotFound(stream_id)
-    return head
+    return require_live(stream_id, await find_head(context, stream_id))
 
 
 async def find_head(context: StoreContext, stream_id: str) -> Head | None:
     """Return the head of a stream, or None if the stream never existed. Tries memory first, then SQLite."""
     memory = context.memory
-    return memory.head(stream_id) if memory.knows(stream_id) else await _fetch_head(context, stream_id)
-
-
-async def _fetch_head(context: StoreContext, stream_id: str) -> Head | None:
-    before = context.memory
-    times_trimmed = before.times_trimmed
+    if stream_id in memory.heads:
+        return memory.heads[stream_id]
+    times_trimmed = memory.times_trimmed
     found: Head | None = await context.reader.run(context.queries.head, stream_id)
-    before.learn_from_read(stream_id, found, times_trimmed)
+    memory.learn_from_read(stream_id, found, times_trimmed)
     # Read `context.memory` again, because the store may have been dropped and recreated during the query.
-    memory = context.memory
-    return memory.head(stream_id) if memory.knows(stream_id) else found
+    return context.memory.heads.get(stream_id, found)
 
 
 async def tail_stream(
     context: StoreContext, stream_id: str, at: int, when: Span, matches: Matches | None
 ) -> AsyncIterator[tuple[list[Event], int | None]]:
     """Yield pages of a stream's events after position `at` indefinitely, as `store_reads.tail_all` does."""
-    found = await context.reader.run(context.queries.version_after, stream_id, at)
-    version: int | None = found
+    version = await context.reader.run(context.queries.version_after, stream_id, at)
     if version is None:
         version = context.memory.tail.first_version(stream_id)
     count = min(TAIL_PAGE, context.limits.page_events)

@@ -12,9 +12,7 @@ from operator import attrgetter
 from shoal import telemetry
 from shoal.base.ids import pack
 from shoal.errors import (
-    Ambiguous,
     BodyTooLarge,
-    NotFound,
     ShoalError,
     Unavailable,
 )
@@ -36,11 +34,8 @@ from shoal.model.reads.query import (
     compile_within_stream,
     scope_of,
 )
-from shoal.model.rows import (
-    STREAM_ID,
-    VERSION,
-)
 from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
+from shoal.store.common.causation_walk import only_row
 from shoal.store.common.checks import (
     check_event_count,
     check_expected_version,
@@ -313,7 +308,7 @@ class LocalStreams(InProcessStreams):
         head = await context.read_consistently(
             consistency,
             partial(stream_reads.find_head, context, stream_id),
-            in_memory=context.memory.knows(stream_id),
+            in_memory=stream_id in context.memory.heads,
         )
         return NO_STREAM if head is None else head.actual
 
@@ -378,15 +373,11 @@ class LocalStreams(InProcessStreams):
         if after is not None:
             await context.require_reached(after - 1 if backward else after, "after")
         if backward:
-            return await context.read_consistently(
-                consistency, partial(store_reads.read_backward, context, selection, after, count)
-            )
-        return await context.read_consistently(
-            consistency,
-            partial(
-                store_reads.read_forward, context, selection, after or 0, count, context.limits.page_bytes
-            ),
-        )
+            read = partial(store_reads.read_backward, context, selection, after, count)
+        else:
+            page_bytes = context.limits.page_bytes
+            read = partial(store_reads.read_forward, context, selection, after or 0, count, page_bytes)
+        return await context.read_consistently(consistency, read)
 
     async def find_event(
         self,
@@ -405,15 +396,7 @@ class LocalStreams(InProcessStreams):
             context.read_applied, context.queries.events_of_id, pack(event_id), stream_id, patterns
         )
         rows = await context.read_consistently(consistency, find)
-        if not rows:
-            raise NotFound(f"no event has the id {event_id!r}", event_id=event_id)
-        if len(rows) > 1:
-            candidates = [{"stream_id": row[STREAM_ID], "version": row[VERSION]} for row in rows]
-            raise Ambiguous(
-                f"{len(rows)} streams have an event {event_id!r}; pass stream= to choose the stream",
-                candidates=candidates,
-            )
-        return Event.of_row(rows[0])
+        return Event.of_row(only_row(event_id, len(rows), iter(rows)))
 
     async def events_with_ids(self, event_ids: Sequence[str]) -> list[Event]:
         """Return the readable events on this node that have any of these ids, from all streams."""

@@ -89,7 +89,7 @@ async def test_the_follower_responds_once_it_has_applied_the_command(pair):
     await pair.commit()
     assert (await future).results[0].version == 0
     assert pair.follower.sequencer.waiting == 0
-    assert pair.leader.memory.head("s") == pair.follower.memory.head("s")
+    assert pair.leader.memory.heads["s"] == pair.follower.memory.heads["s"]
 
 
 async def test_a_conflict_is_raised_on_the_follower(pair):

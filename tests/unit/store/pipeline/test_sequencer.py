@@ -275,12 +275,12 @@ async def test_evicted_heads_are_fetched_again_correctly(node, monkeypatch):
     for n in range(6):
         node.append(f"s{n}", NO_STREAM)
         await node.through()
-    assert all(node.memory.knows(f"s{n}") for n in range(6))
+    assert all(f"s{n}" in node.memory.heads for n in range(6))
     node.sequencer.decider.flush()
     node.sequencer.committed(3, {"main": 3})
     node.append("other", NO_STREAM)
     await node.through()
-    assert [n for n in range(6) if node.memory.knows(f"s{n}")] == [3, 4, 5]
+    assert [n for n in range(6) if f"s{n}" in node.memory.heads] == [3, 4, 5]
     wrong, right = node.append("s0", NO_STREAM), node.append("s0", 0)
     await node.through()
     assert isinstance(wrong.exception(), WrongExpectedVersion)

@@ -143,14 +143,14 @@ def test_trimming_keeps_the_heads_of_uncommitted_streams(memory, monkeypatch):
     monkeypatch.setattr(module, "HEADS_CACHED", 1)
     memory.learn("cold", Head(9))
     memory.learn("a", Head(0))
-    assert memory.head("a") == Head(3)  # the cached head is newer than the fetched one
+    assert memory.heads["a"] == Head(3)  # the cached head is newer than the fetched one
     memory.apply(7, StreamDeleted("deleted", Head(-1, 0, tombstoned=True)))
     memory.forget(4, 4)
     memory.trim()
-    assert [memory.knows(name) for name in ("a", "b", "cold", "deleted")] == [True, True, False, True]
+    assert [name in memory.heads for name in ("a", "b", "cold", "deleted")] == [True, True, False, True]
     memory.forget(7, 6)
     memory.trim()
-    assert not any(memory.knows(name) for name in ("a", "b", "deleted"))
+    assert not any(name in memory.heads for name in ("a", "b", "deleted"))
 
 
 def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(memory, monkeypatch):
@@ -158,7 +158,7 @@ def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(me
     memory.learn_from_read("read", Head(3), before)
     memory.learn_from_read("missing", None, before)
     memory.learn_from_read("a", Head(0), before)
-    assert (memory.head("read"), memory.head("missing"), memory.head("a")) == (Head(3), None, Head(3))
+    assert (memory.heads["read"], memory.heads["missing"], memory.heads["a"]) == (Head(3), None, Head(3))
     monkeypatch.setattr(module, "HEADS_CACHED", 3)
     memory.learn_from_read("no room", Head(1), before)
     memory.forget(7, 6)
@@ -166,9 +166,9 @@ def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(me
     memory.trim()
     assert memory.times_trimmed > before
     memory.learn_from_read("read", Head(3), before)
-    assert not any(memory.knows(name) for name in ("no room", "read"))
+    assert not any(name in memory.heads for name in ("no room", "read"))
     memory.learn_from_read("read", Head(4), memory.times_trimmed)
-    assert memory.head("read") == Head(4)
+    assert memory.heads["read"] == Head(4)
 
 
 def test_hidden_maps_each_deleted_stream_to_its_first_visible_version(memory):
