@@ -25,6 +25,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, Literal, Self
 
+from shoal.base.futures import cancel_and_wait
 from shoal.client import RemoteStore, connect
 from shoal.errors import InvalidRequest, NotFound
 from shoal.store.api import Consumer
@@ -235,8 +236,7 @@ class Gateway:
     async def _stop_serving(self, store_id: str, subscription_name: str) -> None:
         serving = self._serving.pop((store_id, subscription_name), None)
         if serving is not None:
-            serving.cancel()
-            await asyncio.gather(serving, return_exceptions=True)
+            await cancel_and_wait(serving)
 
     async def remove_subscription(
         self,

@@ -138,11 +138,7 @@ def _metadata(holder: Event | Snapshot, media: str) -> tuple[Any, Any]:
     """Return the values of `metadata` and `metadata_base64`, one of them UNSET. Missing metadata becomes `{}`."""
     if holder.metadata_raw is None:
         return {} if media == CBOR else _EMPTY_OBJECT, UNSET
-    if media == CBOR:
-        return exact_value(holder.metadata_raw, holder.metadata_type), UNSET
-    if holder.metadata_type is None or holder.metadata_type == JSON:
-        return Raw(holder.metadata_raw), UNSET
-    return UNSET, b64encode(holder.metadata_raw).decode()
+    return _payload(holder.metadata_raw, holder.metadata_type, media)
 
 
 # -- read by the client ----------------------------------------------------------------------------

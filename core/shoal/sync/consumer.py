@@ -12,10 +12,7 @@ from typing import Any, NamedTuple, Self
 
 from shoal.store import api
 from shoal.sync.loop import LoopCall, LoopThread
-from shoal.types import (
-    Delivered,
-    NackAction,
-)
+from shoal.types import Delivered, NackAction
 
 
 class _Job(NamedTuple):

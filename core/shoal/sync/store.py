@@ -15,11 +15,7 @@ from shoal.sync.loop import LoopThread
 from shoal.sync.retention import Retention
 from shoal.sync.streams import Snapshots, Streams
 from shoal.sync.subscriptions import Subscriptions
-from shoal.types import (
-    AggregateResult,
-    Consistency,
-    Moment,
-)
+from shoal.types import AggregateResult, Consistency, Moment
 
 
 @api.documented_by(api.Store)

@@ -7,10 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Self
 
 from shoal.sync.loop import LoopThread
-from shoal.types import (
-    CaughtUp,
-    Event,
-)
+from shoal.types import CaughtUp, Event
 
 
 class Tail(Iterator[Event | CaughtUp]):

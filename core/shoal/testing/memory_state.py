@@ -29,10 +29,7 @@ from shoal.model.machine.subscriptions import (
     SubscriptionResult,
     SubscriptionState,
 )
-from shoal.model.reads.query import (
-    check_reached,
-    compile_query,
-)
+from shoal.model.reads.query import check_reached, compile_query
 from shoal.model.reads.related_ids import related_ids
 from shoal.model.rows import (
     EVENT_ID,
@@ -48,11 +45,7 @@ from shoal.model.rows import (
 from shoal.model.time.corrections import corrected_rows
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.store.common.ports import Scope
-from shoal.types import (
-    AppendedMany,
-    Query,
-    Snapshot,
-)
+from shoal.types import AppendedMany, Query, Snapshot
 
 
 class Memory:

@@ -37,17 +37,8 @@ from shoal.model.machine.retention_policies import (
     with_conflicts,
 )
 from shoal.model.machine.sizes import EVENT_ROW_BYTES, row_bytes
-from shoal.model.reads.query import (
-    check_condition,
-    check_filter,
-    compile_filter,
-    scope_of,
-)
-from shoal.model.rows import (
-    POSITION,
-    STREAM_ID,
-    VERSION,
-)
+from shoal.model.reads.query import check_condition, check_filter, compile_filter, scope_of
+from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.model.time.corrections import Correction, Corrections
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, parse_timestamp, span_of
@@ -59,12 +50,7 @@ from shoal.store.common.time_bounds import check_bounds
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
 from shoal.store.streams.causation import InProcessCausation
 from shoal.store.streams.in_process import InProcessStreams
-from shoal.store.streams.removals import (
-    check_removal,
-    end_of_removal,
-    first_recent,
-    require_cover,
-)
+from shoal.store.streams.removals import check_removal, end_of_removal, first_recent, require_cover
 from shoal.store.streams.snapshots import InProcessSnapshots
 from shoal.store.streams.stream_reads import listed
 from shoal.testing.memory_state import Memory, MemoryLookups, selected

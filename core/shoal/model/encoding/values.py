@@ -35,6 +35,7 @@ _unreadable = re.compile(rb"-[0-9]{%d}" % MAX_DIGITS).search
 Python can write such a number, but the JSON reader refuses it, because the reader counts the sign as a digit.
 """
 _UNREADABLE = "a number has more digits than can be read back"
+_SURROGATE = "a str contains a lone surrogate, which is not valid UTF-8"
 _DICT = frozenset({dict})
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 _encode_lines = msgspec.json.Encoder().encode_lines
@@ -129,7 +130,7 @@ def _encode_json(value: Any, pointer: str) -> bytes:
         if len(raw) > MAX_DIGITS and _unreadable(raw):
             msgspec.json.decode(raw)  # raises for an overlong number, but not for digits inside a string
     except UnicodeEncodeError:
-        reason = "a str contains a lone surrogate, which is not valid UTF-8"
+        reason = _SURROGATE
     except ValueError:
         reason = _UNREADABLE
     except RecursionError:
@@ -241,9 +242,7 @@ def _plain_text(value: str, pointer: str) -> str:
     try:
         text.encode()
     except UnicodeEncodeError:
-        raise InvalidRequest(
-            "a str contains a lone surrogate, which is not valid UTF-8", pointer=pointer
-        ) from None
+        raise InvalidRequest(_SURROGATE, pointer=pointer) from None
     return text
 
 

@@ -21,7 +21,7 @@ TOKENS_BYTES_MAX: Final = 256 * 1024
 REVOKED_MAX: Final = 2_048
 """The maximum number of revoked token ids that are kept. All nodes must use the same limit."""
 
-_encode: Final = msgspec.msgpack.Encoder().encode
+encode_shared: Final = msgspec.msgpack.Encoder().encode
 
 
 class SharedTokens(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -35,7 +35,6 @@ class SharedTokens(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     revoked: tuple[str, ...] = ()
 
 
-encode_shared: Final = _encode
 _decode: Final = msgspec.msgpack.Decoder(SharedTokens).decode
 
 
@@ -55,10 +54,10 @@ def change(before: SharedTokens, command: ChangeTokens, index: int) -> SharedTok
 
 def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
     """Return the longest prefix of `new` that can be added to `tokens` within `TOKENS_BYTES_MAX`."""
-    size = sum(len(_encode(token)) for token in tokens)
+    size = sum(len(encode_shared(token)) for token in tokens)
     found = []
     for token in new:
-        size += len(_encode(token))
+        size += len(encode_shared(token))
         if size > TOKENS_BYTES_MAX:
             break
         found.append(token)

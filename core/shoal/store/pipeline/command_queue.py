@@ -3,20 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 
 from shoal.base.clock import Clock
-from shoal.errors import (
-    NoLeader,
-    ShoalError,
-    ShuttingDown,
-    Timeout,
-    TooBusy,
-)
-from shoal.model.machine.commands import (
-    Append,
-    Settle,
-)
+from shoal.errors import NoLeader, ShoalError, ShuttingDown, Timeout, TooBusy
+from shoal.model.machine.commands import Append, Settle
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.conditions import Conditions
 from shoal.store.pipeline.decider import Counters
@@ -123,7 +115,7 @@ class CommandQueue:
 
     def fail_all(self, error: BaseException) -> None:
         """Fail all commands, because the storage has failed."""
-        self._forwarding.fail_all(lambda: Timeout(f"the storage failed: {error}", outcome="unknown"))
+        self._forwarding.expire(math.inf, lambda: Timeout(f"the storage failed: {error}", outcome="unknown"))
         self.lanes.fail_all(ShuttingDown(f"the storage failed: {error}"))
 
 

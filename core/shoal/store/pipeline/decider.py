@@ -157,7 +157,7 @@ class Decider:
         self._held_bytes = 0
         self.stores: dict[str, StoreMemory] = {}
         self.listeners: dict[str, Callable[[], None]] = {}
-        self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
+        self.catalog_changed: Callable[[CatalogCommand], None] = lambda _command: None
         self.counters = Counters()
         self.applied_index = 0
         self.applied_term = 0
@@ -277,7 +277,7 @@ class Decider:
             self.stores.pop(store, None)
         elif isinstance(command, CreateStore) and store not in self.stores:
             self.stores[store] = StoreMemory(StoreState(), since=index, greatest_uuid=b"")
-            self.listeners.setdefault(store, _ignore_change)
+            self.listeners.setdefault(store, lambda: None)
 
     # -- results for the database ----------------------------------------------------------------
 
@@ -289,7 +289,7 @@ class Decider:
         catalog: list[CatalogCommand],
     ) -> None:
         stores = [
-            StoreChanges(name, found, _copy(self.stores[name].state))
+            StoreChanges(name, found, msgspec.structs.replace(self.stores[name].state))
             for name, found in changes.items()
             if name in self.stores
         ]
@@ -353,15 +353,3 @@ def _add_needs(need: Need, memory: StoreMemory, commands: Iterable[Command]) -> 
                         need.ids.setdefault(stream_id, []).append(event.event_id)
         elif isinstance(command, DeleteStream | CutStream | SaveSnapshot) and command.stream_id not in heads:
             need.heads.add(command.stream_id)
-
-
-def _copy(state: StoreState) -> StoreState:
-    return msgspec.structs.replace(state)
-
-
-def _ignore(_: object) -> None:
-    """The default for `catalog_changed`."""
-
-
-def _ignore_change() -> None:
-    """The default listener of a new store."""

@@ -197,13 +197,6 @@ class Forwarding:
         for number in [n for n, sent in self._sent.items() if sent.pending.deadline_ms <= now_ms]:
             self._pop(number).fail(error())
 
-    def fail_all(self, error: Callable[[], ShoalError]) -> None:
-        """Fail all waiting commands."""
-        for sent in self._sent.values():
-            sent.pending.fail(error())
-        self._sent.clear()
-        self._bytes = 0
-
 
 def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
     part: dict[int, _Sent] = {}
@@ -277,7 +270,7 @@ class FromFollowers:
         self._queue = queue
         self._taken = Taken()
         self._loop = asyncio.get_running_loop()
-        self.refuse: Callable[[str, Refused], object] = _ignore
+        self.refuse: Callable[[str, Refused], object] = lambda _node_id, _refused: None
 
     def take(self, sender: str, forward: Forward) -> None:
         """Accept commands from a follower. Raises ValueError if the message is not valid."""
@@ -300,7 +293,3 @@ class FromFollowers:
         error = None if future.cancelled() else future.exception()
         if isinstance(error, REFUSALS) and error.outcome == "not-applied":
             self.refuse(origin.node_id, refusal(origin.term, origin.number, error))
-
-
-def _ignore(_node_id: str, _refused: Refused) -> None:
-    """The default for `refuse`, for a node without followers."""

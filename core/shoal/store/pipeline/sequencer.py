@@ -14,13 +14,7 @@ from functools import partial
 from typing import Any
 
 from shoal.base.clock import Clock
-from shoal.errors import (
-    DiskFull,
-    NotFound,
-    ShuttingDown,
-    StateDiverged,
-    Timeout,
-)
+from shoal.errors import DiskFull, NotFound, ShuttingDown, StateDiverged, Timeout
 from shoal.model.machine.commands import (
     Append,
     CatalogCommand,
@@ -120,9 +114,9 @@ class Sequencer:
         self.followers = FromFollowers(consensus, clock, self._queue_forwarded)
         """Accepts the commands that followers forward."""
         self.decider.catalog_changed = self._on_catalog
-        self.catalog_changed: Callable[[CatalogCommand], None] = _ignore
+        self.catalog_changed: Callable[[CatalogCommand], None] = lambda _command: None
         """Called for each applied command that changes the catalogue."""
-        self.term_began: Callable[[], None] = _ignore
+        self.term_began: Callable[[], None] = lambda: None
         """Called when the first entry of a term has been applied."""
         self.disk_full: DiskFull | None = None
         """The error with which appends are refused while the disk is full, or None if there is space."""
@@ -450,7 +444,3 @@ class Sequencer:
             self._keep_sweeping()
             await self._idle.wait()
         self.decider.flush()
-
-
-def _ignore(*_: object) -> None:
-    """The default for callbacks that are not set."""

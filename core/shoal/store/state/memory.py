@@ -6,7 +6,6 @@ is not trimmed while a log entry is in flight, because that entry's database rea
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import Protocol
@@ -38,10 +37,6 @@ from shoal.types import EventFilter, Query
 HEADS_CACHED = 10_000
 _NEVER = 2**63 - 1
 _id_of, _data_of, _metadata_of = itemgetter(EVENT_ID), itemgetter(DATA), itemgetter(METADATA)
-
-
-def _all_of(rows: list[Row]) -> list[Row]:
-    return rows
 
 
 class Feed(Protocol):
@@ -85,12 +80,12 @@ class StoreMemory:
         self.heads: dict[str, Head | None] = {}
         """The cached heads of streams. None means that the stream never existed. Only this class changes them."""
         self.times_trimmed = 0
-        self._deletes: deque[tuple[int, str]] = deque()
         self._deleted: dict[str, int] = {}
+        """Maps each stream with an uncommitted delete to the index of the entry with its latest delete."""
         self._hidden: dict[str, int] = {}
         self.deletes = 0
         """The number of deletes applied since the node started. Removing a stream's oldest events also counts."""
-        self._cuts: deque[tuple[int, Removed]] = deque()
+        self._cuts: list[tuple[int, Removed]] = []
         self.removed = NOTHING_REMOVED
         """The types and tags of removed events, for checking append conditions until SQLite commits the removal."""
         self.revisions: dict[str, int] = {}
@@ -135,8 +130,7 @@ class StoreMemory:
                 self._cuts.append((index, change.removed))
                 self.removed = together((self.removed, change.removed))
             self.heads[change.stream_id] = change.head
-            self._deletes.append((index, change.stream_id))
-            self._deleted[change.stream_id] = self._deleted.get(change.stream_id, 0) + 1
+            self._deleted[change.stream_id] = index
             self._hidden[change.stream_id] = _NEVER if change.head.tombstoned else change.head.visible_from
             if self.feed is not None:
                 self.feed.deleted(change.stream_id)
@@ -181,25 +175,14 @@ class StoreMemory:
             ids = map(_id_of, self.tail.between(0, position, backward=False))
             self.greatest_uuid = max([self.greatest_uuid, *[each for each in ids if type(each) is bytes]])
         self.tail.forget(position)
-        if self._deletes and self._deletes[0][0] <= index:
-            self._forget_deletes(index)
-        if self._cuts and self._cuts[0][0] <= index:
-            while self._cuts and self._cuts[0][0] <= index:
-                self._cuts.popleft()
+        if self._deleted:
+            self._deleted = {stream_id: at for stream_id, at in self._deleted.items() if at > index}
+            # `_hidden` is replaced rather than modified, because reads in progress still use the previous dictionary.
+            self._hidden = {stream_id: self._hidden[stream_id] for stream_id in self._deleted}
+        if self._cuts:
+            self._cuts = [(at, removed) for at, removed in self._cuts if at > index]
             self.removed = together(removed for _, removed in self._cuts)
         self.base = max(self.base, position)
-
-    def _forget_deletes(self, index: int) -> None:
-        """Stop tracking the deletes that SQLite has committed.
-
-        `_hidden` is replaced rather than modified, because reads in progress still use the previous dictionary.
-        """
-        while self._deletes and self._deletes[0][0] <= index:
-            _, stream_id = self._deletes.popleft()
-            self._deleted[stream_id] -= 1
-            if not self._deleted[stream_id]:
-                del self._deleted[stream_id]
-        self._hidden = {stream_id: self._hidden[stream_id] for stream_id in self._deleted}
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
         """Look up an event id among the stream's uncommitted rows. Returns None if the id is not there."""
@@ -224,11 +207,9 @@ class StoreMemory:
         The function keeps working after SQLite has committed those deletes.
         """
         hidden = self._hidden
-        return (
-            (lambda rows: [row for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)])
-            if hidden
-            else _all_of
-        )
+        if not hidden:
+            return lambda rows: rows
+        return lambda rows: [row for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)]
 
     def changed_heads(self) -> dict[str, Head]:
         """Return the heads of the streams with changes that SQLite has not committed yet."""

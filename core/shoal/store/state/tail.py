@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from shoal.model.machine.stored_ids import decode_tags
@@ -176,8 +176,10 @@ class MemoryTail:
     def _runs(self, item: QueryItem, low: int, high: int) -> Sequence[_Run]:
         of_types = [_run(self._of_type.get(name, ()), low, high) for name in item.types]
         if item.tags:
-            rarest = min((_run(self._of_tag.get(name, ()), low, high) for name in item.tags), key=_length_of)
-            if not of_types or rarest.length <= sum(map(_length_of, of_types)):
+            rarest = min(
+                (_run(self._of_tag.get(name, ()), low, high) for name in item.tags), key=attrgetter("length")
+            )
+            if not of_types or rarest.length <= sum(run.length for run in of_types):
                 return (rarest,)
         return of_types
 
@@ -193,7 +195,3 @@ class MemoryTail:
 
 def _run(positions: Sequence[int], low: int, high: int) -> _Run:
     return _Run(positions, bisect_left(positions, low), bisect_right(positions, high))
-
-
-def _length_of(run: _Run) -> int:
-    return run.length

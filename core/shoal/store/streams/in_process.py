@@ -7,29 +7,16 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 
 from shoal.base.ids import EventIds
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import (
-    InvalidRequest,
-    NotFound,
-    StreamNotFound,
-    StreamTombstoned,
-)
+from shoal.errors import InvalidRequest, NotFound, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine import payload
 from shoal.model.machine.commands import Write
-from shoal.model.reads.query import (
-    query_filter,
-)
+from shoal.model.reads.query import query_filter
 from shoal.store.api import Streams
-from shoal.store.common.checks import (
-    check_each,
-    plain_version,
-)
+from shoal.store.common.checks import check_each, plain_version
 from shoal.store.common.pages import events_of
 from shoal.store.streams import removals
-from shoal.store.streams.removals import (
-    NotCovered,
-    check_removal,
-)
+from shoal.store.streams.removals import NotCovered, check_removal
 from shoal.types import (
     Appended,
     AppendedMany,

@@ -8,20 +8,12 @@ from typing import Final
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.head import Head
-from shoal.model.rows import (
-    CLOCK_US,
-    VERSION,
-    Row,
-)
+from shoal.model.rows import CLOCK_US, VERSION, Row
 from shoal.model.time.event_time import capped_us
 from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import happened, parse_timestamp
 from shoal.store.common.checks import check_range
-from shoal.types import (
-    MAX_VERSION,
-    Moment,
-    Snapshot,
-)
+from shoal.types import MAX_VERSION, Moment, Snapshot
 
 STREAMS_AT_ONCE: Final = 200
 """The most streams that `scavenge_matching` visits when given a `limit`, so that it returns in time."""

@@ -10,9 +10,7 @@ from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import Timeout
 from shoal.model.reads.latest import LatestStream, StreamSearch
 from shoal.model.reads.series import Series, SeriesQuery
-from shoal.model.rows import (
-    STREAM_ID,
-)
+from shoal.model.rows import STREAM_ID
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
 from shoal.store.common.scan_limiter import ReadLimiter

@@ -14,9 +14,7 @@ from shoal.model.time.timestamps import Span
 from shoal.store.common.archives import Archived
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.streams.removals import (
-    first_recent,
-)
+from shoal.store.streams.removals import first_recent
 from shoal.store.streams.retention_holds import SCAN_LIMIT, Backlog, record_losses, with_parked
 from shoal.store.streams.stream_reads import live_head, read_page
 

@@ -5,22 +5,13 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from shoal.model.machine.sizes import row_bytes
-from shoal.model.rows import (
-    POSITION,
-    STREAM_ID,
-    VERSION,
-    Row,
-)
+from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.state.memory import StoreMemory
 from shoal.store.streams.stream_reads import TAIL_BYTES, TAIL_PAGE
-from shoal.types import (
-    Event,
-    EventFilter,
-    EventsPage,
-)
+from shoal.types import Event, EventFilter, EventsPage
 
 
 async def read_forward(

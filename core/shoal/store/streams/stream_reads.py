@@ -11,20 +11,13 @@ from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.head import Head, require_live
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.reads.query import Matches
-from shoal.model.rows import (
-    VERSION,
-    Row,
-)
+from shoal.model.rows import VERSION, Row
 from shoal.model.time.timestamps import ALWAYS, Span, happened
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.state.memory import StoreMemory
-from shoal.types import (
-    MAX_VERSION,
-    Event,
-    StreamPage,
-)
+from shoal.types import MAX_VERSION, Event, StreamPage
 
 PAYLOADS_PAGE = 1_000
 """The number of payloads that an aggregate reads at once. Folding them holds the event loop for about a millisecond."""

@@ -11,11 +11,7 @@ from operator import attrgetter
 
 from shoal import telemetry
 from shoal.base.ids import pack
-from shoal.errors import (
-    BodyTooLarge,
-    ShoalError,
-    Unavailable,
-)
+from shoal.errors import BodyTooLarge, ShoalError, Unavailable
 from shoal.model.encoding.names import (
     SYSTEM_PREFIX,
     check_event_id,
@@ -28,12 +24,7 @@ from shoal.model.machine.feature_levels import CUTS, DELETED_IDS_REFUSED, OWN_TI
 from shoal.model.machine.retention_policies import archives_of, check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
 from shoal.model.machine.subscriptions import output_of
-from shoal.model.reads.query import (
-    check_condition,
-    check_filter,
-    compile_within_stream,
-    scope_of,
-)
+from shoal.model.reads.query import check_condition, check_filter, compile_within_stream, scope_of
 from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
 from shoal.store.common.causation_walk import only_row
 from shoal.store.common.checks import (
@@ -51,11 +42,7 @@ from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams import scavenging, store_reads, stream_reads
 from shoal.store.streams.in_process import InProcessStreams
-from shoal.store.streams.removals import (
-    check_removal,
-    end_of_removal,
-    require_cover,
-)
+from shoal.store.streams.removals import check_removal, end_of_removal, require_cover
 from shoal.store.streams.retention_holds import backlogs, record_losses, with_parked
 from shoal.types import (
     ANY_VERSION,

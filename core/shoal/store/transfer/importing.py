@@ -162,10 +162,7 @@ class Import:
         if page.begins_at is None and version < page.events[0].version:
             # The snapshot would precede the stream's first version. Fold `event` into it, and save it at that event.
             saved = exact_value(snapshot.data_raw, snapshot.content_type)
-            version, state = (
-                stored.version,
-                aggregates.foldl([event], saved, exact=True),
-            )
+            version, state = stored.version, aggregates.foldl([event], saved, exact=True)
         if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
             metadata = _value(snapshot.metadata_raw, snapshot.metadata_type)
             await store.snapshots.save(stream_id, version, state, metadata)
