@@ -16,7 +16,6 @@ from msgspec.structs import astuple, replace
 from shoal.accel.filter import compile_wildcard
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds
-from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamTombstoned, Timeout
 from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
 from shoal.model.machine.commands import (
