@@ -15,7 +15,7 @@ from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError
 from shoal.node.node import Dependencies, Node
 from shoal.store.local import LocalStore
-from shoal.store.pipeline.context import ASK_AGAIN_S
+from shoal.store.pipeline.context import RETRY_INTERVAL_S
 
 _NAME_BYTES: Final = 230
 """A file name has at most 255 bytes, and a store's files add a suffix to its name."""
@@ -117,7 +117,7 @@ async def _open_in_cluster(config: Config, name: str, means: Dependencies | None
         while name not in member.node.stores:
             if member.node.failed.done():
                 member.node.failed.result()
-            await asyncio.sleep(ASK_AGAIN_S)
+            await asyncio.sleep(RETRY_INTERVAL_S)
     except BaseException:
         await member.close()
         raise

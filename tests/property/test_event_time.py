@@ -6,7 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.base.clock import BUILD_EPOCH_US, Quality, WallReading
-from shoal.model.time.event_time import JUMP_US, LIFETIME_US, SLACK_US, EventTime, Known, evaluate_reading
+from shoal.model.time.event_time import (
+    JUMP_US,
+    LIFETIME_US,
+    SLACK_US,
+    ClockHistory,
+    EventTime,
+    evaluate_reading,
+)
 
 readings = st.builds(
     WallReading,
@@ -64,6 +71,6 @@ def test_within_one_boot_the_order_stays_near_the_first_synchronised_reading(
 @given(readings, st.integers(0, 10**9), st.integers(0, BUILD_EPOCH_US + LIFETIME_US))
 def test_a_trusted_reading_is_used_unchanged(reading: WallReading, now_ms: int, last_us: int) -> None:
     """A trusted clock reading is never altered, and a reading of `unknown` quality is never trusted."""
-    time_us, _, trusted = evaluate_reading(Known(), reading, now_ms, last_us)
+    time_us, _, trusted = evaluate_reading(ClockHistory(), reading, now_ms, last_us)
     unknown: Quality = "unknown"
     assert not trusted or (time_us == reading.epoch_us and reading.quality != unknown)

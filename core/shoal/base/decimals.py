@@ -20,7 +20,7 @@ _SPACES: Final = b" \t\r\n"
 _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789.E", b"0000000000e")
 
 
-def _perhaps_rounded(raw: bytes) -> bool:
+def _may_be_rounded(raw: bytes) -> bool:
     """Whether JSON may have a number that a double rounds: one with over 15 digits or a negative exponent."""
     shapes = bytes(raw).translate(_NUMBER_SHAPES)  # many times faster than a regular expression
     return b"0000000000000000" in shapes or b"0e-" in shapes
@@ -28,7 +28,7 @@ def _perhaps_rounded(raw: bytes) -> bool:
 
 def exact_value(raw: bytes, content_type: str | None) -> Any:
     """Decode like `shoal.types.decode_payload`, but return numbers that a double would round as Decimal."""
-    if content_type not in {None, JSON} or not _perhaps_rounded(raw):
+    if content_type not in {None, JSON} or not _may_be_rounded(raw):
         return decode_payload(raw, content_type)
     # Most long numbers were printed from doubles. If encoding them gives the same text again, no digit was lost.
     with suppress(msgspec.ValidationError):  # a number is beyond the range of doubles

@@ -12,19 +12,19 @@ from weakref import WeakSet
 from shoal.errors import OtherProcess
 
 
-class Owned(Protocol):
-    """An object that belongs to the process that created it."""
+class ForkAware(Protocol):
+    """An object that belongs to the process that created it, and so must know of a fork."""
 
     def inherited(self) -> None:
         """Called in a forked child of the owning process. It must neither block nor raise."""
 
 
-_owned: WeakSet[Owned] = WeakSet()
+_registered: WeakSet[ForkAware] = WeakSet()
 
 
-def own(thing: Owned) -> None:
-    """Register `thing` as owned by this process. Each child that is forked later calls `thing.inherited`."""
-    _owned.add(thing)
+def own(instance: ForkAware) -> None:
+    """Register `instance` as owned by this process. Each child that is forked later calls `instance.inherited`."""
+    _registered.add(instance)
 
 
 def not_ours(what: str) -> OtherProcess:
@@ -35,9 +35,9 @@ def not_ours(what: str) -> OtherProcess:
     )
 
 
-def _notify_owned() -> None:
-    for thing in list(_owned):
-        thing.inherited()
+def _notify_registered() -> None:
+    for instance in list(_registered):
+        instance.inherited()
 
 
-os.register_at_fork(after_in_child=_notify_owned)
+os.register_at_fork(after_in_child=_notify_registered)

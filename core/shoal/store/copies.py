@@ -71,14 +71,14 @@ class LocalCopies:
         # A store that sends to other stores may get its own events back, so it filters before it appends. Any other
         # store usually gets only new events, and filters only after a conflict.
         if prefixes:
-            copies = await context.read_applied(_new_ones, context.queries, copies, prefixes, refused)
+            copies = await context.read_applied(_missing, context.queries, copies, prefixes, refused)
         while copies:
             try:
                 await self._submit(copies)
                 break
             except (EventIdReused, EventDeleted, StreamTombstoned):
                 sent = len(copies)
-                copies = await context.read_applied(_new_ones, context.queries, copies, prefixes, refused)
+                copies = await context.read_applied(_missing, context.queries, copies, prefixes, refused)
                 if len(copies) == sent:
                     raise
         return refused
@@ -92,7 +92,7 @@ class LocalCopies:
         await self._context.submit(AppendSkipping(self._context.name, writes), writes[0].stream_id, size)
 
 
-def _new_ones(
+def _missing(
     connection: Any,
     queries: Queries,
     copies: Sequence[Copy],

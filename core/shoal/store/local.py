@@ -86,7 +86,7 @@ class LocalStore:
         aggregation = Aggregation(
             self.streams,
             AggregateRequest(stream_id, finalize, fold, at, until, exact),
-            turn=self._context.folds.take,
+            slot=self._context.folds.take,
             read_payloads=partial(read_payloads, self._context),
         )
         check_stream_id(stream_id, self._context.limits)

@@ -17,7 +17,7 @@ from shoal.model.machine.feature_levels import CUTS, require_level
 from shoal.model.machine.retention_policies import (
     archives_of,
     check_policy,
-    end_behind_snapshot,
+    end_limited_by_snapshot,
     policy_named,
     with_archive,
     with_conflicts,
@@ -121,7 +121,7 @@ class LocalRetention(Retention):
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                if before_us is not None and (reason := await self._obstacle(found, before_us)):
+                if before_us is not None and (reason := await self._why_kept(found, before_us)):
                     blocked += 1
                     if blocked <= NOTES_MAX:
                         notes.append(f"old events of {found.stream_id!r} stay because {reason}")
@@ -138,7 +138,7 @@ class LocalRetention(Retention):
         )
         return with_conflicts(plan, self._context.memory.state.policies)
 
-    async def _obstacle(self, found: _Found, before_us: int) -> str | None:
+    async def _why_kept(self, found: _Found, before_us: int) -> str | None:
         """Return the reason why a stream's expired events cannot be removed, or None."""
         stream_id, (first, end, last, _), recent = found
         if (old_end := min(end, recent)) > first:
@@ -187,7 +187,7 @@ class LocalRetention(Retention):
             end = max(end, last + 1 - policy.max_count)
         if end > 0 and end > (first := (await live_head(context, stream_id)).visible_from):
             latest = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
-            end = end_behind_snapshot(latest, first, end, last)
+            end = end_limited_by_snapshot(latest, first, end, last)
         surplus = await context.read_applied(
             context.queries.surplus, stream_id, None, None, policy.max_bytes, end
         )

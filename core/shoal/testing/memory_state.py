@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator, Sequence
 
-from shoal.accel.filter import compile_wildcard
 from shoal.base.clock import Clock
 from shoal.base.ids import pack
+from shoal.base.wildcard import compile_wildcard
 from shoal.errors import OtherHistory
 from shoal.model.machine.head import Head, require_live
 from shoal.model.machine.machine import (

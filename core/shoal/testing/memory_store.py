@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar
 
 from msgspec.structs import astuple, replace
 
-from shoal.accel.filter import compile_wildcard
 from shoal.base.clock import Clock
 from shoal.base.ids import EventIds
+from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamTombstoned, Timeout
 from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
 from shoal.model.machine.commands import (
@@ -31,7 +31,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.retention_policies import (
     check_policy,
-    end_behind_snapshot,
+    end_limited_by_snapshot,
     policy_named,
     with_conflicts,
 )
@@ -358,7 +358,9 @@ class MemoryRetention(Retention):
             if policy.max_count is not None:
                 latest = self._memory.covering(name, head.version)
                 end = head.version + 1 - min(left, policy.max_count)
-                left = head.version + 1 - end_behind_snapshot(latest, head.visible_from, end, head.version)
+                left = (
+                    head.version + 1 - end_limited_by_snapshot(latest, head.visible_from, end, head.version)
+                )
             while policy.max_bytes is not None and left > 1 and sum(sizes[count - left :]) > policy.max_bytes:
                 left -= 1
             streams += left < count

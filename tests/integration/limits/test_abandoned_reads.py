@@ -15,7 +15,7 @@ from shoal.errors import Timeout, TooBusy
 from shoal.node import node as node_module
 from shoal.storage.engine.readers import HEAVY_READS
 from shoal.storage.queries import queries
-from shoal.store.common.scan_limiter import ReadLimiter
+from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.http_node import HttpNode, running_node

@@ -29,7 +29,7 @@ def duplicate_of(
         if not any(found):
             fresh = write
         else:
-            results[write.stream_id] = _same_again(write, found, level)
+            results[write.stream_id] = _original_result(write, found, level)
             known = (write, write.events[0])
     if known is None:
         return None
@@ -39,17 +39,17 @@ def duplicate_of(
     outcomes = [
         results[write.stream_id]
         if write.stream_id in results
-        else _nothing_written(write, actual_of(write.stream_id), position)
+        else _empty_result(write, actual_of(write.stream_id), position)
         for write in writes
     ]
     return AppendedMany(position, outcomes, duplicate=True)
 
 
-def _nothing_written(write: Write, actual: int, position: int) -> Appended:
+def _empty_result(write: Write, actual: int, position: int) -> Appended:
     return Appended(write.stream_id, actual + 1, actual, position, duplicate=False)
 
 
-def _same_again(write: Write, found: StoredIds, level: int) -> Appended:
+def _original_result(write: Write, found: StoredIds, level: int) -> Appended:
     """Return the original result if the write repeats consecutive stored events exactly, or raise EventIdReused."""
     first = found[0]
     exact = level >= DIGITS_COMPARED
@@ -97,7 +97,7 @@ def all_skipped(writes: list[Write], stored: list[StoredIds], versions: Sequence
     results: list[Appended] = []
     for write, found, actual in zip(writes, known, versions, strict=True):
         if not found:
-            results.append(_nothing_written(write, actual, position))
+            results.append(_empty_result(write, actual, position))
             continue
         first, last = min(each.version for each in found), max(found, key=lambda each: each.version)
         results.append(

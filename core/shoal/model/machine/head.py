@@ -58,7 +58,7 @@ def require_live(stream_id: str, head: Head | None) -> Head:
     return head
 
 
-def heads_in_turn(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
+def successive_heads(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
     """For each write, yield the head that its stream has after the preceding writes in `writes` are applied."""
     moved: dict[str, Head] = {}
     for write, before in zip(writes, heads, strict=True):

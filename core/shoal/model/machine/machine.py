@@ -38,7 +38,7 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.deleted_ids import cut, delete
 from shoal.model.machine.duplicates import all_skipped, duplicate_of, with_skipped, without_known
 from shoal.model.machine.feature_levels import DELETED_IDS_REFUSED, LATEST_LEVEL
-from shoal.model.machine.head import Head, heads_in_turn, require_live
+from shoal.model.machine.head import Head, require_live, successive_heads
 from shoal.model.machine.removed_positions import Removed
 from shoal.model.machine.retention_policies import with_policy, without_policy
 from shoal.model.machine.stored_ids import StoredId, StoredIds, encode_tags, removed_duplicate
@@ -284,7 +284,7 @@ def _append(
     if command.condition is not None:
         _check_condition(view, command.condition)
     if isinstance(command, AppendSkipping):  # the copies from another store may alternate between streams
-        heads = [*heads_in_turn(writes, heads)]
+        heads = [*successive_heads(writes, heads)]
     decision = _record(state, writes, heads, next_epoch_us(state, clock_us), reading_us)
     if writes is not command.writes and isinstance(decision.result, AppendedMany):
         decision = Decision(decision.change, with_skipped(decision.result, command.writes, writes))
@@ -315,7 +315,7 @@ def _append_and_save(
             if taken is not None:
                 raise EventIdReused(write.stream_id, unpack(event.event_id))
     epoch_us = next_epoch_us(state, clock_us)
-    rows = _record(state, writes, [*heads_in_turn(writes, heads)], epoch_us, reading_us).change
+    rows = _record(state, writes, [*successive_heads(writes, heads)], epoch_us, reading_us).change
     appended = msgspec.structs.replace(rows, freed=freed) if isinstance(rows, RowsAppended) else None
     return Decision(DocumentSaved(SnapshotSaved(document, epoch_us), appended), None)
 

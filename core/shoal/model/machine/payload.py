@@ -102,9 +102,9 @@ def prepare_all(
             f"the append has {len(events)} events, but at most {limits.events_per_append} are allowed",
             pointer=pointer,
         )
-    alike = _prepare_alike(events, limits, ids)
-    if alike is not None:
-        return alike
+    simple = _prepare_simple(events, limits, ids)
+    if simple is not None:
+        return simple
     prepared: list[ProposedEvent] = []
     own_ids = False
     try:
@@ -138,7 +138,7 @@ def _from_fields(event: Any) -> NewEvent:
     return NewEvent(**event)
 
 
-def _prepare_alike(
+def _prepare_simple(
     events: Sequence[NewEventLike], limits: Limits, ids: EventIds
 ) -> list[ProposedEvent] | None:
     """A fast path for the usual events, which have only a type and flat dict data. Return None for others."""

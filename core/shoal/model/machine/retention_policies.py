@@ -21,7 +21,7 @@ from shoal.types import (
     Snapshot,
 )
 
-MOST: Final = 100
+POLICIES_MAX: Final = 100
 """The maximum number of policies in one store."""
 KEPT_AFTER_SNAPSHOT: Final = 10_000
 """Retention spares the events that follow a stream's latest snapshot, up to this many.
@@ -107,7 +107,7 @@ def with_conflicts(plan: RetentionPlan, policies: Sequence[RetentionPolicy]) -> 
     )
 
 
-def end_behind_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
+def end_limited_by_snapshot(latest: Snapshot | None, first: int, end: int, last: int) -> int:
     """Return the first version that retention must keep in a stream with the versions `first` to `last`.
 
     This is normally `end`. It is lowered to keep the events after the snapshot `latest`, because aggregation needs
@@ -123,12 +123,12 @@ def with_policy(
 ) -> tuple[RetentionPolicy, ...]:
     """Return `policies` with `policy` added, replacing any policy of the same name.
 
-    Raises InvalidRequest if that would make more than `MOST` policies.
+    Raises InvalidRequest if that would make more than `POLICIES_MAX` policies.
     """
     changed = {each.name: each for each in policies} | {policy.name: policy}
-    if len(changed) > MOST:
+    if len(changed) > POLICIES_MAX:
         raise InvalidRequest(
-            f"a store can have at most {MOST} retention policies: remove one first", pointer="name"
+            f"a store can have at most {POLICIES_MAX} retention policies: remove one first", pointer="name"
         )
     return tuple(changed[name] for name in sorted(changed))
 

@@ -203,9 +203,9 @@ def _create(
 
 
 def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
-    mine, asked = known.definition, command.definition
-    differs = [name for name in ("type", "selector") if getattr(mine, name) != getattr(asked, name)]
-    if "start_from" in command.given and mine.start_from != asked.start_from:
+    stored, requested = known.definition, command.definition
+    differs = [name for name in ("type", "selector") if getattr(stored, name) != getattr(requested, name)]
+    if "start_from" in command.given and stored.start_from != requested.start_from:
         differs.append("start_from")
     differs += [
         name

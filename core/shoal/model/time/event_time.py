@@ -50,7 +50,7 @@ def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_u
     return time_us
 
 
-class Known(NamedTuple):
+class ClockHistory(NamedTuple):
     """The state that is kept between clock readings. Offsets are epoch minus monotonic time, in microseconds.
 
     - `anchor` is the offset of the first NTP reading or, until there is one, of the first trusted reading.
@@ -71,8 +71,8 @@ class Times(NamedTuple):
 
 
 def evaluate_reading(
-    known: Known, reading: WallReading, monotonic_ms: int, last_us: int
-) -> tuple[int, Known, bool]:
+    known: ClockHistory, reading: WallReading, monotonic_ms: int, last_us: int
+) -> tuple[int, ClockHistory, bool]:
     """Return the current time, the new state, and whether the reading is trusted.
 
     `last_us` is when the last event happened, as far as is known, or 0 in an empty store.
@@ -95,11 +95,11 @@ def evaluate_reading(
     return time_us, known._replace(ceiling=ceiling), False
 
 
-def _plausible(known: Known, epoch_us: int) -> bool:
+def _plausible(known: ClockHistory, epoch_us: int) -> bool:
     return BUILD_EPOCH_US <= epoch_us <= known.latest_us
 
 
-def _is_trusted(known: Known, reading: WallReading, offset: int, last_us: int) -> bool:
+def _is_trusted(known: ClockHistory, reading: WallReading, offset: int, last_us: int) -> bool:
     if reading.quality == "unknown" or not _plausible(known, reading.epoch_us):
         return False
     if reading.quality == "ntp":
@@ -126,7 +126,7 @@ class EventTime:
     """Applies `evaluate_reading` to each clock reading of a process, and keeps the state between readings."""
 
     def __init__(self) -> None:
-        self._known = Known()
+        self._known = ClockHistory()
         self.trusted = False
         """Whether the last reading was trusted."""
         self.disagreement: Disagreement | None = None
@@ -147,4 +147,4 @@ class EventTime:
         """Trust this reading because an operator confirmed it, and evaluate later readings against it."""
         offset = reading.epoch_us - monotonic_ms * 1000
         latest_us = max(self._known.latest_us, reading.epoch_us + LIFETIME_US)
-        self._known = Known(offset, synchronised=True, ceiling=offset + SLACK_US, latest_us=latest_us)
+        self._known = ClockHistory(offset, synchronised=True, ceiling=offset + SLACK_US, latest_us=latest_us)

@@ -60,9 +60,9 @@ class TimeMessage(msgspec.Struct, frozen=True, array_like=True):
 class BoardTime(msgspec.Struct, frozen=True):
     """The time of a node, as estimated by another node.
 
-    `source` is `ntp` if the node's clock is synchronised, `peer` if the time comes from the node `known_by`, `told` if
-    an operator set it, and `held` if the clock was synchronised earlier. It is `rtc` if the node has only a hardware
-    clock, and `unknown` otherwise.
+    `source` is "ntp" if the node's clock is synchronised, "peer" if the time comes from the node `known_by`, "told" if
+    an operator set it, and "held" if the clock was synchronised earlier. It is "rtc" if the node has only a hardware
+    clock, and "unknown" otherwise.
     """
 
     time_us: int
@@ -73,8 +73,9 @@ class BoardTime(msgspec.Struct, frozen=True):
 class KnownTime(NamedTuple):
     """A usable time, stored as an offset from this node's monotonic clock.
 
-    `known_by`, `told` and `hops` describe its origin, as in `TimeMessage`. `since_ms` is when the originating node's
-    clock was last known to be right. `error_us` is the uncertainty of the offset.
+    `known_by`, `told` and `hops` describe its origin, as in `TimeMessage`.
+    `since_ms` is when the originating node's clock was last known to be right. `error_us` is the uncertainty of the
+    offset.
     """
 
     offset_us: int

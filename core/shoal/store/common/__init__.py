@@ -1,1 +1,1 @@
-"""Interfaces, argument checks, paging and scan limits. Nothing here imports another part of the store."""
+"""Interfaces, argument checks, paging and limits of reads. Nothing here imports another part of the store."""

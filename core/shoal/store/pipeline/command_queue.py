@@ -106,9 +106,9 @@ class CommandQueue:
     def expire(self, now: float) -> None:
         """Fail the commands whose deadline was before `now`. A forwarded command may still be applied afterwards."""
         self._forwarding.expire(now, unknown_outcome)
-        self.lanes.expire(now, self._late)
+        self.lanes.expire(now, self._timeout_error)
 
-    def _late(self) -> ShoalError:
+    def _timeout_error(self) -> ShoalError:
         if self._consensus.serves or self._consensus.leader is not None:
             return Timeout("the store was too busy to accept the command in time")
         return NoLeader("no leader was elected in time: too few nodes of the cluster can reach each other")

@@ -15,13 +15,13 @@ from shoal.model.reads.query import check_reached
 from shoal.model.time.steady_time import ClockState
 from shoal.store.common.archives import Archives
 from shoal.store.common.ports import Queries, Reader
-from shoal.store.common.scan_limiter import ReadLimiter
+from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.state.memory import StoreMemory
 from shoal.types import Consistency, Limits
 
 T = TypeVar("T")
-ASK_AGAIN_S = 0.02
+RETRY_INTERVAL_S = 0.02
 CONCURRENT_FOLDS = 2
 WAITING_FOLDS = 4096
 
@@ -116,7 +116,7 @@ class StoreContext:
         self._closed = self._dropped = False
         self.is_inherited = False
         """Whether this process was forked from the one that opened the store."""
-        self._keeps_up = True
+        self._was_current = True
         """Whether the previous read could skip waiting, because this node had already applied its read index."""
         self._moved = asyncio.Event()
         sequencer.decider.listeners[name] = self._wake
@@ -184,9 +184,9 @@ class StoreContext:
         if self._needs_no_barrier(consistency):
             return
         deadline_ms = self.now_ms() + self.timeout_ms
-        had = self.sequencer.decider.applied_index
+        applied_before = self.sequencer.decider.applied_index
         index = await self._read_index(consistency, deadline_ms)
-        self._keeps_up = index <= had
+        self._was_current = index <= applied_before
         await self.sequencer.wait_applied(index, max(1, deadline_ms - self.now_ms()))
 
     async def read_consistently(
@@ -200,19 +200,19 @@ class StoreContext:
         """
         if self._needs_no_barrier(consistency):
             return await read()
-        if in_memory or not self._keeps_up:
+        if in_memory or not self._was_current:
             await self.read_barrier(consistency)
             return await read()
-        had = self.sequencer.decider.applied_index
+        applied_before = self.sequencer.decider.applied_index
         deadline_ms = self.now_ms() + self.timeout_ms
-        asking = asyncio.ensure_future(self._read_index(consistency, deadline_ms))
+        index_request = asyncio.ensure_future(self._read_index(consistency, deadline_ms))
         try:
             found = await _outcome(read())
-            index = await asking
+            index = await index_request
         finally:
-            asking.cancel()
-        self._keeps_up = index <= had
-        if not self._keeps_up:
+            index_request.cancel()
+        self._was_current = index <= applied_before
+        if not self._was_current:
             await self.sequencer.wait_applied(index, max(1, deadline_ms - self.now_ms()))
             return await read()
         if isinstance(found, Exception):
@@ -241,7 +241,7 @@ class StoreContext:
             except NoLeader:
                 if self._closed or self.now_ms() >= deadline_ms:
                     raise
-                await asyncio.sleep(ASK_AGAIN_S)
+                await asyncio.sleep(RETRY_INTERVAL_S)
 
     async def require_history(self, history: str) -> None:
         """Raise OtherHistory unless `history` equals the current id `Store.history`.

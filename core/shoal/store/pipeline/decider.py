@@ -121,7 +121,7 @@ class _View:
             return self.memory.heads[stream_id]
         except KeyError:
             head = self._fetched.heads[stream_id]
-            self.memory.learn(stream_id, head)
+            self.memory.cache_head(stream_id, head)
             return head
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
@@ -300,7 +300,7 @@ class Decider:
         self._held_bytes += entry.size
 
     @property
-    def holds_many(self) -> bool:
+    def has_full_batch(self) -> bool:
         """Whether there are enough collected entries to wake the writer thread."""
         return self._held_commands >= HELD_COMMANDS or self._held_bytes >= HELD_BYTES
 

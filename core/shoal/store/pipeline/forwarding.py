@@ -39,7 +39,7 @@ WAITING_MAX = 8_192
 WAITING_BYTES = 16 * 1024 * 1024
 """Forwarding pauses while this many commands or bytes are in flight. A single command may exceed the byte limit."""
 INSTANCES_MAX = 64
-TAKEN_MAX = 100_000
+ACCEPTED_MAX = 100_000
 """How many command numbers a leader remembers per follower process, to detect duplicates.
 
 A follower never has more commands than this in flight.
@@ -226,11 +226,11 @@ class _AcceptedNumbers:
 
     def note(self, numbers: Iterable[int]) -> None:
         self.numbers.update(dict.fromkeys(numbers))
-        while len(self.numbers) > TAKEN_MAX:
+        while len(self.numbers) > ACCEPTED_MAX:
             self.forgotten = max(self.forgotten, self.numbers.popitem(last=False)[0])
 
 
-class Taken:
+class AcceptedCommands:
     """The commands that a leader has accepted from followers in its term, so that it accepts each only once."""
 
     def __init__(self) -> None:
@@ -268,7 +268,7 @@ class FromFollowers:
         self._consensus = consensus
         self._clock = clock
         self._queue = queue
-        self._taken = Taken()
+        self._accepted = AcceptedCommands()
         self._loop = asyncio.get_running_loop()
         self.refuse: Callable[[str, Refused], object] = lambda _node_id, _refused: None
 
@@ -277,7 +277,7 @@ class FromFollowers:
         if self._consensus.role != "leader" or forward.term != self._consensus.term:
             return  # the follower will learn of the new term, and forward the commands again
         now_ms = self._clock.monotonic_ms()
-        for item in self._taken.fresh(sender, forward):
+        for item in self._accepted.fresh(sender, forward):
             future: asyncio.Future[Any] = self._loop.create_future()
             origin = ForwardedFrom(sender, item.number, forward.term)
             future.add_done_callback(partial(self._respond, origin))

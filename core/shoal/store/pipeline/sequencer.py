@@ -98,7 +98,7 @@ class Sequencer:
         self._loop = asyncio.get_running_loop()
         self.decider = Decider(applier)
         """Holds the stores in memory, and the index and term of the last applied entry."""
-        self._turn_set = self._sweeping = self._flush_set = False
+        self._turn_scheduled = self._sweeping = self._flush_scheduled = False
         self.committed_entries = Committed()
         self._in_flight: InFlight | None = None
         self._closing = self._broken = False
@@ -173,8 +173,8 @@ class Sequencer:
         return deciding or self.waiting > 0 or self._forwarding.waiting > 0
 
     def _wake(self) -> None:
-        if not self._turn_set and self._in_flight is None:
-            self._turn_set = True
+        if not self._turn_scheduled and self._in_flight is None:
+            self._turn_scheduled = True
             self._loop.call_soon(self._turn)
 
     def resume(self) -> None:
@@ -205,14 +205,14 @@ class Sequencer:
     # -- one turn of the event loop --------------------------------------------------------------
 
     def _turn(self) -> None:
-        self._turn_set = False
+        self._turn_scheduled = False
         if self._in_flight is not None or self._broken:
             return
         if self._applier.backlog > BACKLOG_HIGH:
             self.decider.flush()
             return
         if self.committed_entries:
-            if self.decider.holds_many:  # the queue may never be empty while this node catches up
+            if self.decider.has_full_batch:  # the queue may never be empty while this node catches up
                 self.decider.flush()
             self._begin(self.committed_entries.take())
             return
@@ -222,15 +222,15 @@ class Sequencer:
             self._propose(batch, use_reserve=False)
         elif not self._busy:
             self._idle.set()
-        if self.decider.holds_many or (not batch and self._consensus.serves):
+        if self.decider.has_full_batch or (not batch and self._consensus.serves):
             self.decider.flush()
-        elif not batch and not self._flush_set:
+        elif not batch and not self._flush_scheduled:
             # A follower is idle after every entry, even under load. Waking the writer each time doubles its CPU time.
-            self._flush_set = True
+            self._flush_scheduled = True
             self._loop.call_later(FOLLOWER_FLUSH_MS / 1_000, self._flush_late)
 
     def _flush_late(self) -> None:
-        self._flush_set = False
+        self._flush_scheduled = False
         if not self._closing:
             self.decider.flush()
 
@@ -255,7 +255,7 @@ class Sequencer:
         good = storable(batch, self.decider)
         if len(good) == len(batch):  # No single command causes the error, so the node cannot continue.
             self._in_flight = InFlight(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
-            self._break(RuntimeError("an entry cannot be proposed, although each of its commands is valid"))
+            self._fail(RuntimeError("an entry cannot be proposed, although each of its commands is valid"))
         elif good:
             self._propose(good, use_reserve=use_reserve)
         else:
@@ -274,7 +274,7 @@ class Sequencer:
         try:
             decidable, waiting = committed_entry(entry, self._forwarding.take_applied)
         except CodecError as error:
-            self._break(RuntimeError(f"entry {entry.index}: {error}. Install the release that wrote it"))
+            self._fail(RuntimeError(f"entry {entry.index}: {error}. Install the release that wrote it"))
             return
         needs = self.decider.needs(decidable.proposal.commands)
         in_flight = self._in_flight = InFlight(decidable, waiting, own=False, fetched=None if needs else {})
@@ -297,7 +297,7 @@ class Sequencer:
                         self.decider.stores, self._fetcher, command
                     )
         except Exception as error:  # noqa: BLE001 - a member that cannot decide a committed entry must stop
-            self._break(error)
+            self._fail(error)
             return
         in_flight.searching = False
         self._decide_when_ready(in_flight)
@@ -335,20 +335,20 @@ class Sequencer:
             return
         if isinstance(proposed, (DiskFull, Superseded)):
             self._in_flight = None
-            self._take_back(list(in_flight.waiting), proposed)
+            self._requeue(list(in_flight.waiting), proposed)
             return
         if isinstance(proposed, BaseException):
-            self._break(proposed)
+            self._fail(proposed)
             return
         if isinstance(fetched, BaseException):
-            self._break(fetched)
+            self._fail(fetched)
             return
         later_term = proposed.term > self.decider.applied_term
         try:
-            self._decide_those_before(proposed.index)
+            self._decide_preceding(proposed.index)
             self.decider.decide(proposed, in_flight.entry, fetched, own=in_flight.own)
         except Exception as error:  # This is a bug. The state may be partly updated, so the node must stop.
-            self._break(error)
+            self._fail(error)
             if isinstance(error, StateDiverged):
                 return
             raise
@@ -360,14 +360,14 @@ class Sequencer:
         self.decider.forget()
         self._wake()
 
-    def _decide_those_before(self, index: int) -> None:
+    def _decide_preceding(self, index: int) -> None:
         """Apply the committed entries that precede entry `index`, such as a membership change."""
         while self.committed_entries and self.committed_entries.next_index < index:
             entry = self.committed_entries.take()
             decidable, _ = committed_entry(entry, self._forwarding.take_applied)
             self.decider.decide(Proposed(entry.index, entry.term), decidable, {})
 
-    def _take_back(self, batch: list[Pending], why: DiskFull | Superseded) -> None:
+    def _requeue(self, batch: list[Pending], why: DiskFull | Superseded) -> None:
         if isinstance(why, DiskFull):
             self._disk_full(batch, why)
             return
@@ -375,7 +375,7 @@ class Sequencer:
         self._queue.lanes.put_back(batch)
         self._wake()
 
-    def _break(self, error: BaseException) -> None:
+    def _fail(self, error: BaseException) -> None:
         self.give_up(error)
         self._failed(error)
 

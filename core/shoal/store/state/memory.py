@@ -93,11 +93,11 @@ class StoreMemory:
 
     # -- heads -----------------------------------------------------------------------------------
 
-    def learn(self, stream_id: str, head: Head | None) -> None:
+    def cache_head(self, stream_id: str, head: Head | None) -> None:
         """Cache a stream head that was read from SQLite to evaluate a log entry. Only the sequencer may call this."""
         self.heads.setdefault(stream_id, head)
 
-    def learn_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
+    def cache_head_from_read(self, stream_id: str, head: Head | None, times_trimmed: int) -> None:
         """Cache a stream head that a client's read has fetched, if the cache is less than half full.
 
         Pass `self.times_trimmed` as it was before the read. If it has changed, `head` may be stale and is ignored.

@@ -54,7 +54,7 @@ class AggregateRequest(NamedTuple):
 class Aggregation:
     """Computes one aggregate, a page of events at a time. Raises InvalidRequest.
 
-    Each page is processed inside `async with turn()`, which lets the caller limit concurrent aggregations. Without
+    Each page is processed inside `async with slot()`, which lets the caller limit concurrent aggregations. Without
     `read_payloads`, which is faster, it uses only calls that every kind of store offers.
     """
 
@@ -63,7 +63,7 @@ class Aggregation:
         streams: Streams,
         request: AggregateRequest,
         consistency: Consistency | None = "local",
-        turn: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
+        slot: Callable[[], AbstractAsyncContextManager[object]] = nullcontext,
         read_payloads: ReadPayloads | None = None,
     ) -> None:
         if request.fold not in ("left", "right"):
@@ -73,7 +73,7 @@ class Aggregation:
             check_range("at", request.at, 0, MAX_VERSION)
         self._streams = streams
         self._request = request
-        self._turn = turn
+        self._slot = slot
         self._read_payloads = read_payloads
         self._consistency = consistency
         self._until_us = None if request.until is None else parse_timestamp(request.until, "until")
@@ -82,7 +82,7 @@ class Aggregation:
     async def result(self, find_snapshot: FindSnapshot) -> AggregateResult:
         """Compute and return the aggregate. Raises the errors of shoal.store.api.Store.aggregate."""
         request = self._request
-        async with self._turn():
+        async with self._slot():
             last, snapshot_limit = await self._versions()
         if request.fold == "right":
             state = await self._fold_right(last)
@@ -145,7 +145,7 @@ class Aggregation:
         state = dict(saved) if isinstance(saved, Mapping) else {}
         at = None if snapshot is None else snapshot.version + 1
         while at is None or at <= last:
-            async with self._turn():
+            async with self._slot():
                 state, next_version = await self._fold_page(state, at, last, "forward")
             at = last + 1 if next_version is None else next_version
         return state
@@ -154,7 +154,7 @@ class Aggregation:
         state: dict[str, Any] = {}
         at: int | None = last
         while at is not None:
-            async with self._turn():
+            async with self._slot():
                 state, at = await self._fold_page(state, at, last, "backward")
         return state
 

@@ -29,7 +29,7 @@ from shoal.store.common.causation_walk import (
 from shoal.store.common.checks import check_range, page_size
 from shoal.store.common.pages import follow, take
 from shoal.store.common.ports import Relation, Scope
-from shoal.store.common.scan_limiter import ReadLimiter
+from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.scans import scan_view
 from shoal.types import MAX_VERSION, Consistency, Event, EventFilter, Limits

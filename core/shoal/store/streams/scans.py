@@ -13,7 +13,7 @@ from shoal.model.reads.series import Series, SeriesQuery
 from shoal.model.rows import STREAM_ID
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.store.common.ports import Bounds, Relation, ScanView, Scope
-from shoal.store.common.scan_limiter import ReadLimiter
+from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.context import StoreContext
 from shoal.types import MAX_VERSION, Direction, Event, EventFilter, EventsPage
 

@@ -134,7 +134,7 @@ async def find_head(context: StoreContext, stream_id: str) -> Head | None:
         return memory.heads[stream_id]
     times_trimmed = memory.times_trimmed
     found: Head | None = await context.reader.run(context.queries.head, stream_id)
-    memory.learn_from_read(stream_id, found, times_trimmed)
+    memory.cache_head_from_read(stream_id, found, times_trimmed)
     # Read `context.memory` again, because the store may have been dropped and recreated during the query.
     return context.memory.heads.get(stream_id, found)
 

@@ -16,7 +16,7 @@ from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
 from shoal.store.common.ports import Superseded
 from shoal.store.pipeline import forwarding
-from shoal.store.pipeline.forwarding import Forward, ForwardedCommand, Refused, Taken
+from shoal.store.pipeline.forwarding import AcceptedCommands, Forward, ForwardedCommand, Refused
 from shoal.store.state.memory import StoreMemory
 from shoal.types import ANY_VERSION, NO_STREAM, Condition, Query, QueryItem
 from tests.support.fakes.sequencer_harness import SequencerHarness
@@ -399,8 +399,8 @@ async def test_a_reelected_leader_drops_commands_forwarded_in_its_earlier_term(p
 
 
 def test_deduplication_state_is_bounded_and_evicted_commands_are_not_accepted_again(monkeypatch):
-    monkeypatch.setattr(forwarding, "TAKEN_MAX", 3)
-    taken = Taken()
+    monkeypatch.setattr(forwarding, "ACCEPTED_MAX", 3)
+    taken = AcceptedCommands()
 
     def fresh(*numbers, instance=0):
         items = [(n, ("append", "main", []), 0, 1, 100) for n in numbers]
@@ -431,7 +431,7 @@ class _Items:
 @given(st.binary(max_size=200))
 def test_forwarded_data_that_is_not_a_command_is_refused(raw):
     try:
-        items = Taken().fresh("a", Forward(1, 0, raw))
+        items = AcceptedCommands().fresh("a", Forward(1, 0, raw))
     except ValueError as error:
         assert "a forwarded data that is not a command" in str(error)
     else:

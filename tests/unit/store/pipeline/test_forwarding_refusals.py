@@ -19,7 +19,7 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.model.machine.commands import CreateStore, Origin
-from shoal.store.pipeline.forwarding import RESEND_MS, Forward, Forwarding, Refused, Taken, refusal
+from shoal.store.pipeline.forwarding import RESEND_MS, AcceptedCommands, Forward, Forwarding, Refused, refusal
 from shoal.store.pipeline.lanes import Pending
 
 TERM = 7
@@ -102,7 +102,7 @@ async def test_a_command_that_was_not_sent_is_not_in_flight() -> None:
 
 
 async def test_a_command_sent_twice_in_a_term_is_accepted_once() -> None:
-    follower, taken = Follower(), Taken()
+    follower, taken = Follower(), AcceptedCommands()
     follower.forward()
     follower.forwarding.resend("n1", TERM, 1_000 + RESEND_MS)
     (_, first), (_, second) = follower.sent

@@ -141,8 +141,8 @@ def test_matching_applies_filter_count_and_direction():
 
 def test_trimming_keeps_the_heads_of_uncommitted_streams(memory, monkeypatch):
     monkeypatch.setattr(module, "HEADS_CACHED", 1)
-    memory.learn("cold", Head(9))
-    memory.learn("a", Head(0))
+    memory.cache_head("cold", Head(9))
+    memory.cache_head("a", Head(0))
     assert memory.heads["a"] == Head(3)  # the cached head is newer than the fetched one
     memory.apply(7, StreamDeleted("deleted", Head(-1, 0, tombstoned=True)))
     memory.forget(4, 4)
@@ -155,19 +155,19 @@ def test_trimming_keeps_the_heads_of_uncommitted_streams(memory, monkeypatch):
 
 def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(memory, monkeypatch):
     before = memory.times_trimmed
-    memory.learn_from_read("read", Head(3), before)
-    memory.learn_from_read("missing", None, before)
-    memory.learn_from_read("a", Head(0), before)
+    memory.cache_head_from_read("read", Head(3), before)
+    memory.cache_head_from_read("missing", None, before)
+    memory.cache_head_from_read("a", Head(0), before)
     assert (memory.heads["read"], memory.heads["missing"], memory.heads["a"]) == (Head(3), None, Head(3))
     monkeypatch.setattr(module, "HEADS_CACHED", 3)
-    memory.learn_from_read("no room", Head(1), before)
+    memory.cache_head_from_read("no room", Head(1), before)
     memory.forget(7, 6)
     # After an eviction, a head from an older database read may be stale, and must not be cached.
     memory.trim()
     assert memory.times_trimmed > before
-    memory.learn_from_read("read", Head(3), before)
+    memory.cache_head_from_read("read", Head(3), before)
     assert not any(name in memory.heads for name in ("no room", "read"))
-    memory.learn_from_read("read", Head(4), memory.times_trimmed)
+    memory.cache_head_from_read("read", Head(4), memory.times_trimmed)
     assert memory.heads["read"] == Head(4)
 
 
