@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Iterable
+from decimal import Decimal
 from typing import Any, Final
 
 from shoal.alarms.rules import TEXT_CHARACTERS
@@ -53,4 +54,6 @@ def _small(value: Any) -> Value:
     if isinstance(value, str):
         # Keep one extra character, so that a truncated string never equals the rule's string.
         return value[: TEXT_CHARACTERS + 1]
+    if isinstance(value, Decimal):  # CBOR has exact decimals
+        return float(value)
     return value if isinstance(value, int | float) else ()

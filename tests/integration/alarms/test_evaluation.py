@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
+
+import cbor2
 import pytest
 
 from shoal.alarms import evaluation, event_probes, fields, store_alarms
 from shoal.errors import InvalidRequest
 from shoal.testing.clock import START_US, FakeClock
-from shoal.types import ANY_VERSION, NewEvent
+from shoal.types import ANY_VERSION, CBOR, NewEvent
 from tests.support.fixtures.alarms import HOT, stepped
 
 HOUR = 3_600
@@ -43,6 +46,13 @@ async def test_an_event_that_happened_before_the_latest_changes_nothing(tmp_path
         assert await node.after(10) == []
         await node.add("oven", 20)
         assert await node.after() == [OVER]
+
+
+async def test_a_decimal_in_cbor_is_compared_as_a_number(node):
+    await node.set(HOT)
+    reading = NewEvent("read", cbor2.dumps({"celsius": Decimal("40.0")}), data_content_type=CBOR)
+    await node.store.streams.append("oven", ANY_VERSION, [reading])
+    assert await node.after() == [FIRING]
 
 
 async def test_readings_that_all_lie_in_the_past_are_evaluated_in_their_order(node):
