@@ -13,7 +13,6 @@ import msgspec
 
 from shoal.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
 from shoal.alarms.event_probes import SilenceProbe, ValueProbe
-from shoal.alarms.notice_ids import marked_id
 from shoal.alarms.notify.outbox import Outbox, Source
 from shoal.alarms.notify.targets import hide_secrets
 from shoal.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, Sources
@@ -26,7 +25,7 @@ from shoal.alarms.rules import (
     ValueCondition,
     describe,
 )
-from shoal.alarms.state import MAX_WAITING, AlarmState, Notice, Status
+from shoal.alarms.state import MAX_WAITING, AlarmState, Notice, Status, marked_id
 from shoal.alarms.views import Alarm, AlarmTest, Firing, More, Notification
 from shoal.errors import NotFound, ShoalError
 from shoal.types import timestamp

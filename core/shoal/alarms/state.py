@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from typing import Final, Literal
 
 import msgspec
@@ -27,6 +28,14 @@ class Notice(msgspec.Struct, frozen=True):
     subject: str
     message: str
     time: str
+
+
+def marked_id(uuid: str, store: str, history: str) -> str:
+    """Mark a notice's id, so that its store recognises the notice if an MQTT input receives it.
+
+    The UUID's last 12 digits are replaced with a hash of its other digits, `store` and `history`. This is idempotent.
+    """
+    return uuid[:24] + blake2b(f"{uuid[:24]} {store} {history}".encode(), digest_size=6).hexdigest()
 
 
 class Incident(msgspec.Struct, frozen=True):

@@ -13,7 +13,9 @@ from shoal.devices import wire
 from shoal.devices.log_progress import Notice
 from shoal.devices.numbers import plain_numbers
 from shoal.errors import InvalidRequest
-from shoal.model.machine import payload as checks
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.names import SYSTEM_PREFIX, check_event_type, check_writable_stream_id
+from shoal.model.encoding.strict_json import check_json
 from shoal.model.machine.commands import TimedEvent, TimedWrite
 from shoal.model.time.event_time import FIRST_US, JUMP_US, LAST_US
 from shoal.types import ANY_VERSION, CBOR, Event, Limits
@@ -74,7 +76,7 @@ class Drafter:
         self._own = own = source.own_stream
         self._allowed = [compile_wildcard(pattern) for pattern in (own, *source.streams)]
         # If the device's own stream is tombstoned, send reports to a system stream, which no client can delete.
-        self._reports = checks.SYSTEM_PREFIX + own if own in tombstoned else own
+        self._reports = SYSTEM_PREFIX + own if own in tombstoned else own
 
     def of_notice(self, notice: Notice) -> Draft:
         """Return the draft event for a notice."""
@@ -99,15 +101,15 @@ class Drafter:
 
     def _check(self, sent: wire.Payload) -> None:
         stream = sent.stream or self._own
-        checks.check_writable_stream_id(stream, self._limits)
+        check_writable_stream_id(stream, self._limits)
         if not any(allows(stream) for allows in self._allowed):
             raise InvalidRequest(
                 f"the device may not write to {stream!r}: add the stream to its registration"
             )
         if stream in self._tombstoned:
             raise InvalidRequest(f"stream {stream!r} was deleted permanently")
-        checks.check_event_type(sent.type, self._limits)
-        check_data = checks.decode_cbor if sent.format == wire.CBOR_FORMAT else checks.check_json
+        check_event_type(sent.type, self._limits)
+        check_data = decode_cbor if sent.format == wire.CBOR_FORMAT else check_json
         check_data(sent.data, self._limits)
 
 

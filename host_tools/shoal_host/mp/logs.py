@@ -12,7 +12,8 @@ import msgspec
 from shoal.devices import wire
 from shoal.devices.events import read_event, recorded_quality
 from shoal.errors import InvalidRequest
-from shoal.model.machine.payload import check_json, decode_cbor
+from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.strict_json import check_json
 from shoal.types import Limits
 from shoal_host.mp.device_files import DeviceFiles, Folder
 from shoal_host.mp.images import read_directory

@@ -14,7 +14,8 @@ from shoal.connectors.connector import Activity, ConnectorContext, ConnectorErro
 from shoal.connectors.definitions import InputDefinition, server_of
 from shoal.connectors.mqtt import input as mqtt_input
 from shoal.connectors.mqtt import link
-from shoal.connectors.outputs.target import Origin, WrongSetup, create_target
+from shoal.connectors.outputs.engine import create_target
+from shoal.connectors.outputs.target import Origin, WrongSetup
 from shoal.errors import DiskFull, OutcomeUnknown
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.testing.clock import FakeClock

@@ -14,7 +14,7 @@ from shoal.alarms.notify.attempt import NotDelivered
 from shoal.connectors.definitions import InputDefinition
 from shoal.connectors.mqtt.mapping import Mapping
 from shoal.connectors.mqtt.packets import Message, PacketReader
-from shoal.connectors.mqtt.repeats import Redeliveries
+from shoal.connectors.mqtt.redeliveries import Redeliveries
 from shoal.connectors.mqtt.topics import pattern_of, without_overlaps
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.strict_json import check_json

@@ -1,19 +1,25 @@
-"""The parts of a delivery attempt that all protocols share: limits, the outcome and the TLS context."""
+"""The parts of a delivery attempt that all protocols share: limits, its thread, the outcome and the TLS context."""
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import ssl
+import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, TypeVar
 
 from shoal.system.tls import client_context
 
 TIMEOUT_S: Final = 10.0
 RESPONSE_BYTES: Final = 64 * 1024
 TOO_LATE: Final = "the server did not respond in time"
+
+T = TypeVar("T")
 
 
 class Outcome(NamedTuple):
@@ -54,9 +60,30 @@ class Attempt:
         """Set the deadline for the following network operations to `timeout_s` from now."""
         self._deadline_s = time.monotonic() + timeout_s
 
-    def cancel(self) -> None:
-        """Make the exchange time out at its next network operation. May be called from any thread."""
-        self._end_s = 0.0
+    async def run_in_thread(self, exchange: Callable[[], T], discard: Callable[[T], None] | None = None) -> T:
+        """Run the blocking `exchange` on a new daemon thread, and return its result or raise its error.
+
+        If the caller is cancelled, the exchange times out at its next network operation. Should it succeed anyway, its
+        result is passed to `discard`.
+        """
+        future: Future[T] = Future()
+        future.set_running_or_notify_cancel()
+
+        def run() -> None:
+            try:
+                future.set_result(exchange())
+            except Exception as error:  # noqa: BLE001 - raised in the caller
+                future.set_exception(error)
+
+        # In a shared thread pool, an unresponsive server or name server would delay unrelated work and process exit.
+        threading.Thread(target=run, name="shoal-outbound", daemon=True).start()
+        try:
+            return await asyncio.wrap_future(future)
+        except asyncio.CancelledError:
+            self._end_s = 0.0  # otherwise a cancelled mail could arrive minutes later
+            if discard is not None:
+                future.add_done_callback(lambda done: done.exception() or discard(done.result()))
+            raise
 
     def left_s(self) -> float:
         """Return the seconds until the deadline. Raises TimeoutError if the deadline has passed."""

@@ -6,8 +6,6 @@ import asyncio
 import os
 import socket
 import ssl
-import threading
-from concurrent.futures import Future
 from typing import Final
 
 from shoal.alarms.notify import attempt
@@ -38,22 +36,10 @@ async def deliver(url: str, notification: Notification, reached: frozenset[str])
 async def _try(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:
     if lacks_secrets(url):
         return Outcome("failed", NOT_RESTORED)
-    outcome: Future[Outcome] = Future()
-    outcome.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            outcome.set_result(_send_blocking(url, notification, reached, limits))
-        except Exception as error:  # noqa: BLE001 - reported; a server's response must not stop other alarms
-            outcome.set_result(Outcome("failed", reason_for(error)))
-
-    # Use a dedicated daemon thread. In a shared pool, an unresponsive target or DNS server would delay other targets,
-    # unrelated work, and process exit.
-    threading.Thread(target=run, name="shoal-notify", daemon=True).start()
     try:
-        return await asyncio.wrap_future(outcome)
-    finally:
-        limits.cancel()  # stop the thread; otherwise a cancelled mail could arrive minutes later
+        return await limits.run_in_thread(lambda: _send_blocking(url, notification, reached, limits))
+    except Exception as error:  # noqa: BLE001 - reported; a server's response must not stop other alarms
+        return Outcome("failed", reason_for(error))
 
 
 def _send_blocking(url: str, notification: Notification, reached: frozenset[str], limits: Attempt) -> Outcome:

@@ -14,6 +14,7 @@ from shoal.alarms.notify.attempt import NotDelivered
 from shoal.alarms.notify.mqtt import RECEIVE_MAXIMUM, ConnectionEnded, Session
 from shoal.alarms.notify.sending import reason_for
 from shoal.base.backoff import backoff
+from shoal.base.futures import cancel_and_wait
 from shoal.connectors.connector import ConnectorContext, ConnectorError
 from shoal.connectors.definitions import InputDefinition, server_of
 from shoal.connectors.mqtt.link import Link, open_link, remedy_for
@@ -90,8 +91,7 @@ class MqttInput:
             await self._store(link, queue)
             await reading
         finally:
-            reading.cancel()
-            await asyncio.gather(reading, return_exceptions=True)
+            await cancel_and_wait(reading)
 
     async def _read(
         self, link: Link, former_filters: list[str], queue: asyncio.Queue[list[Message] | None]

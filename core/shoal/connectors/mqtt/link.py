@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-import threading
-from concurrent.futures import Future
 from contextlib import suppress
 from typing import Final, cast
 
@@ -115,31 +113,8 @@ class Link:
 async def open_link(server: Server, session: Session | None = None, max_payload_bytes: int = 0) -> Link:
     """Connect to a broker. The caller must close the link. Raises NotDelivered, OSError."""
     attempt = Attempt()
-    connected: Future[Connection | Exception] = Future()
-    connected.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            connected.set_result(connect(server, attempt, session))
-        except Exception as error:  # noqa: BLE001 - raised in the caller
-            connected.set_result(error)
-
-    def close_unused(done: Future[Connection | Exception]) -> None:
-        if isinstance(connection := done.result(), Connection):
-            connection.close()
-
-    # Connect on a dedicated thread. In a shared thread pool, an unresponsive broker or name server would delay
-    # unrelated work and process exit.
-    threading.Thread(target=run, name="shoal-mqtt", daemon=True).start()
-    try:
-        outcome = await asyncio.wrap_future(connected)
-    except asyncio.CancelledError:
-        attempt.cancel()
-        connected.add_done_callback(close_unused)
-        raise
-    if isinstance(outcome, Exception):
-        raise outcome
-    return Link(outcome, max_payload_bytes)
+    client = await attempt.run_in_thread(lambda: connect(server, attempt, session), discard=Connection.close)
+    return Link(client, max_payload_bytes)
 
 
 def remedy_for(error: Exception) -> str:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from shoal.alarms.notice_ids import marked_id
+from shoal.alarms.state import marked_id
 from shoal.connectors.definitions import InputDefinition
 from shoal.connectors.mqtt.packets import Message
 from shoal.connectors.mqtt.payloads import data_of, parse_zone, time_of

@@ -16,7 +16,7 @@ from shoal.base.ids import EventIds
 from shoal.connectors.connector import ConnectorContext
 from shoal.connectors.mqtt.mapping import Mapped, Mapping, is_own, origin_of
 from shoal.connectors.mqtt.packets import Message
-from shoal.connectors.mqtt.repeats import Redeliveries, digest
+from shoal.connectors.mqtt.redeliveries import Redeliveries, digest
 from shoal.connectors.views import Counts, Refusal
 from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned, Unavailable
 from shoal.model.machine.commands import TimedWrite

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from shoal.alarms.notify.sending import reason_for
 from shoal.base.backoff import backoff
 from shoal.connectors.connector import ConnectorContext, ConnectorError
-from shoal.connectors.definitions import OutputDefinition
-from shoal.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup, create_target
+from shoal.connectors.definitions import PORTS, OutputDefinition
+from shoal.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup
 from shoal.connectors.views import Counts, Refusal
 from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.model.encoding.names import check_text, check_writable_stream_id
@@ -220,6 +220,31 @@ class Output:
                     )
                     self._lost_version = events[-1].version + 1
         return self._lost
+
+
+def create_target(url: str, origin: Origin) -> Target:
+    """Return the target for a URL, not yet connected. Raises ValueError, whose message never quotes the URL."""
+    # Imported late, so that a node loads only the libraries of the targets that it uses.
+    match url.partition("://")[0]:
+        case "shoal+http" | "shoal+https":
+            from shoal.connectors.outputs.other_shoal import OtherShoal
+
+            return OtherShoal(url, origin)
+        case "postgresql" | "postgres":
+            from shoal.connectors.outputs.postgresql import Postgresql
+
+            return Postgresql(url)
+        case "influxdb" | "influxdbs":
+            from shoal.connectors.outputs.influxdb import Influxdb
+
+            return Influxdb(url)
+        case "mqtt" | "mqtts":
+            from shoal.connectors.outputs.mqtt import MqttBroker
+
+            return MqttBroker(url, origin)
+    raise ValueError(
+        f"the URL of an output must begin with one of {', '.join(PORTS['output'])}, followed by ://"
+    )
 
 
 def _origin(context: ConnectorContext) -> Origin:

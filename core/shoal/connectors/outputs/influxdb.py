@@ -19,8 +19,7 @@ from shoal.alarms.notify.attempt import RESPONSE_BYTES, verifying_context
 from shoal.base.text import escape_controls
 from shoal.connectors.definitions import server_of
 from shoal.connectors.outputs.influxdb_points import to_lines
-from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
-from shoal.connectors.outputs.url_options import url_options
+from shoal.connectors.outputs.target import Outage, Refused, WrongSetup, url_options
 from shoal.types import Event
 
 _FORMS: Final = (
@@ -49,13 +48,8 @@ class _Problem(msgspec.Struct):
     message: str = ""
 
 
-def create(url: str, _origin: Origin) -> Influxdb:
-    """Return the target for an `influxdb://` or `influxdbs://` URL. Raises ValueError."""
-    return Influxdb(url)
-
-
 class Influxdb:
-    """Posts each batch of events as compressed line protocol."""
+    """Posts each batch of events as compressed line protocol. The constructor raises ValueError for a wrong URL."""
 
     _session: aiohttp.ClientSession | None = None
 

@@ -19,7 +19,7 @@ from shoal.connectors.definitions import PORTS
 from shoal.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.connectors.mqtt.mapping import origin_of
 from shoal.connectors.mqtt.topics import PLACEHOLDER, check_template
-from shoal.connectors.outputs.target import Origin, Outage, Refused, Target, WrongSetup
+from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
 from shoal.model import event_json
 from shoal.types import JSON, Event
 
@@ -35,12 +35,9 @@ class _Published(event_json.RecordedEvent, frozen=True):
     origin: str = ""
 
 
-def create(url: str, origin: Origin) -> Target:
-    """Return the target for `mqtt(s)://HOST/TEMPLATE`. Raises ValueError."""
-    return _Broker(url, origin)
+class MqttBroker:
+    """Publishes to `mqtt(s)://HOST/TEMPLATE`. The constructor raises ValueError for a wrong URL."""
 
-
-class _Broker:
     def __init__(self, url: str, origin: Origin) -> None:
         self._server = parse_server(url, PORTS["output"])
         parts = urlsplit(url)

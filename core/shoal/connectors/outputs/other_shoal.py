@@ -141,6 +141,3 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
             "the target's release cannot receive outputs: update it, and run `shoal cluster confirm` there"
         )
     return WrongSetup(f"change this at the target: {detail}")
-
-
-create = OtherShoal

@@ -24,8 +24,7 @@ from shoal.connectors.outputs.postgresql_table import (
     missing_columns,
     to_rows,
 )
-from shoal.connectors.outputs.target import Origin, Outage, Refused, WrongSetup
-from shoal.connectors.outputs.url_options import url_options
+from shoal.connectors.outputs.target import Outage, Refused, WrongSetup, url_options
 from shoal.types import Event
 
 if TYPE_CHECKING:
@@ -64,13 +63,8 @@ _TEMPORARY: Final = ("08", "25P03", "40", "53", "55P03", "57", "58")
 """The SQLSTATE prefixes of lost connections, timeouts, deadlocks, lack of resources and shutdowns."""
 
 
-def create(url: str, _origin: Origin) -> Postgresql:
-    """Return the target for `postgresql://USER:PASSWORD@HOST/DATABASE`. Raises ValueError."""
-    return Postgresql(url)
-
-
 class Postgresql:
-    """Inserts each batch of events in one transaction."""
+    """Inserts each batch of events in one transaction. The constructor raises ValueError for a wrong URL."""
 
     _connection: asyncpg.Connection[asyncpg.Record] | None = None
 

@@ -6,21 +6,10 @@ The messages of the exceptions are logged and shown to users, so they must not c
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from importlib import import_module
-from typing import Final, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
+from urllib.parse import parse_qsl, urlsplit
 
 from shoal.types import Event
-
-_MODULES: Final = {
-    "shoal+http": "other_shoal",
-    "shoal+https": "other_shoal",
-    "postgresql": "postgresql",
-    "postgres": "postgresql",
-    "influxdb": "influxdb",
-    "influxdbs": "influxdb",
-    "mqtt": "mqtt",
-    "mqtts": "mqtt",
-}
 
 
 class Outage(Exception):
@@ -71,13 +60,10 @@ class Target(Protocol):
         """Release the connection quickly and without raising, even if `connect` failed or was never called."""
 
 
-def create_target(url: str, origin: Origin) -> Target:
-    """Return the target for a URL, not yet connected. Raises ValueError, whose message never quotes the URL."""
-    module = _MODULES.get(url.partition("://")[0])
-    if module is None:
-        raise ValueError(
-            f"the URL of an output must begin with one of {', '.join(_MODULES)}, followed by ://"
-        )
-    # Imported late, so that a node loads only the libraries of the targets that it uses.
-    target: Target = import_module(f"{__package__}.{module}").create(url, origin)
-    return target
+def url_options(url: str, known: Sequence[str]) -> dict[str, str]:
+    """Return the options in the query of a target's URL. Raises ValueError if one is unknown, empty or repeated."""
+    pairs = parse_qsl(urlsplit(url).query, keep_blank_values=True)
+    options = {name: value for name, value in pairs if name in known and value and value.isprintable()}
+    if len(options) != len(pairs):
+        raise ValueError(f"the URL accepts only the options {', '.join(known)}, each once and with a value")
+    return options

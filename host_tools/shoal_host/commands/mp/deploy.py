@@ -8,7 +8,7 @@ from typing import Final
 
 import click
 
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import examples, json_option
 from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option, port_option
 from shoal_host.mp.addresses import LOOPBACK_ADVICE, has_loopback
 from shoal_host.mp.deployment import (
@@ -31,11 +31,10 @@ _APP_DIR: Final = click.Path(exists=True, file_okay=False, path_type=Path)
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal mp deploy barn device/examples/temperature --port /dev/ttyUSB0
-  shoal mp deploy barn device/examples/temperature --folder barn
-"""
+    epilog=examples(
+        "shoal mp deploy barn device/examples/temperature --port /dev/ttyUSB0",
+        "shoal mp deploy barn device/examples/temperature --folder barn",
+    )
 )
 @click.argument("name", type=SHORT_NAME)
 @click.argument("app_dir", type=_APP_DIR)
@@ -104,11 +103,10 @@ def _check_folder(folder: Path, mp_dir: Path) -> None:
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal mp image barn device/examples/temperature barn.uf2 --board pico-w
-  shoal mp image barn device/examples/temperature barn.bin --board esp32-4mb
-"""
+    epilog=examples(
+        "shoal mp image barn device/examples/temperature barn.uf2 --board pico-w",
+        "shoal mp image barn device/examples/temperature barn.bin --board esp32-4mb",
+    )
 )
 @click.argument("name", type=SHORT_NAME)
 @click.argument("app_dir", type=_APP_DIR)

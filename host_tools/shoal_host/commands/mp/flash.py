@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from shoal_host.arguments.options import json_option
+from shoal_host.arguments.options import examples, json_option
 from shoal_host.commands.mp.options import port_option
 from shoal_host.mp import esp, uf2
 from shoal_host.mp.images import MAX_FLASH_BYTES
@@ -17,11 +17,10 @@ from shoal_host.terminal.progress import steps
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal mp flash ESP32_GENERIC.bin --port /dev/ttyUSB0 --erase
-  shoal mp flash RPI_PICO_W.uf2 --drive /media/me/RPI-RP2
-"""
+    epilog=examples(
+        "shoal mp flash ESP32_GENERIC.bin --port /dev/ttyUSB0 --erase",
+        "shoal mp flash RPI_PICO_W.uf2 --drive /media/me/RPI-RP2",
+    )
 )
 @click.argument("firmware", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @port_option

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from shoal.errors import InvalidRequest
 from shoal_host.admin.cluster_client import ClusterClient, views, with_cluster
-from shoal_host.arguments.options import Target, target_options
+from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
 from shoal_host.mp.addresses import (
     CLOCK_ADVICE,
@@ -30,12 +30,11 @@ from shoal_host.terminal.progress import steps
 
 
 @click.command(
-    epilog="""\b
-Examples:
-  shoal mp provision barn --wifi Farm --url http://192.168.1.7:4589
-  shoal mp provision barn --target thermometer --stream 'climate-*'
-  shoal mp provision --all
-"""
+    epilog=examples(
+        "shoal mp provision barn --wifi Farm --url http://192.168.1.7:4589",
+        "shoal mp provision barn --target thermometer --stream 'climate-*'",
+        "shoal mp provision --all",
+    )
 )
 @click.argument("name", type=SHORT_NAME, required=False)
 @click.option(

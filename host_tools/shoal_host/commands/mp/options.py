@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
@@ -35,28 +35,19 @@ class ShortName(click.ParamType[str]):
 
 SHORT_NAME: Final = ShortName()
 
-
-def mp_dir_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the --mp-dir option, which is passed to the command as `mp_dir`."""
-    option = click.option(
-        "--mp-dir",
-        type=click.Path(file_okay=False, path_type=Path),
-        default="./shoal-mp",
-        show_default=True,
-        help="The directory with the devices' keys and settings, and the key that signs releases.",
-    )
-    return option(command)
-
-
-def port_option(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the --port option, which is passed to the command as `port`."""
-    option = click.option(
-        "--port",
-        type=click.Path(readable=False, path_type=Path),
-        metavar="PORT",
-        help="The device's serial port, as `shoal mp list` shows it.",
-    )
-    return option(command)
+mp_dir_option: Final = click.option(
+    "--mp-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    default="./shoal-mp",
+    show_default=True,
+    help="The directory with the devices' keys and settings, and the key that signs releases.",
+)
+port_option: Final = click.option(
+    "--port",
+    type=click.Path(readable=False, path_type=Path),
+    metavar="PORT",
+    help="The device's serial port, as `shoal mp list` shows it.",
+)
 
 
 @contextmanager
