@@ -12,12 +12,12 @@ MAX_FIRING: Final = 100
 Further subjects share one combined notification until the number drops below this limit.
 """
 MAX_SUBJECTS: Final = 10_000
-CALM_MS: Final = (0, 60_000, 300_000, 1_800_000)
+RESOLVE_DELAYS_MS: Final = (0, 60_000, 300_000, 1_800_000)
 """How long the condition must stay false to end an alarm's first, second, third and later firings.
 
 The delay grows so that a value that hovers around the threshold does not make the alarm flap.
 """
-FORGET_MS: Final = 3_600_000
+FIRINGS_RESET_MS: Final = 3_600_000
 """When a condition has been false for this long, the count of firings is reset."""
 SETTLE_MS: Final = 2_000
 """How long to wait for newer events before assuming that an old event's value is still current.
@@ -68,7 +68,7 @@ class Overflow:
         self._new: dict[str, None] = {}
         self._restored = announced
         self._scanned_ms: int | None = None
-        self._notices = self._noticed_ms = 0
+        self._notices = self._notified_ms = 0
 
     def add(self, subject: str) -> None:
         """Add a subject. The next notification includes the subject even if it has recovered by then."""
@@ -91,12 +91,12 @@ class Overflow:
         self._restored = 0
         if not self._new and (self.subjects or not self.announced):
             return None
-        if now_ms - self._noticed_ms >= FORGET_MS:
+        if now_ms - self._notified_ms >= FIRINGS_RESET_MS:
             self._notices = 0
-        if now_ms - self._noticed_ms < OVERFLOW_PAUSES_MS[: self._notices + 1][-1]:
+        if now_ms - self._notified_ms < OVERFLOW_PAUSES_MS[: self._notices + 1][-1]:
             return None
         subjects, self._new = self.subjects | self._new, {}
-        self.announced, self._notices, self._noticed_ms = len(subjects), self._notices + 1, now_ms
+        self.announced, self._notices, self._notified_ms = len(subjects), self._notices + 1, now_ms
         return and_more([*subjects]) if subjects else "all that fire are reported one by one again"
 
 
@@ -193,7 +193,9 @@ class Evaluator:
         # `_restored` has the start times that were saved before a restart or leader change. Drop the old ones, whose
         # subjects are no longer observed (for example, removed members).
         self._restored = {
-            name: since for name, since in self._restored.items() if now_ms - since < self._for_ms + FORGET_MS
+            name: since
+            for name, since in self._restored.items()
+            if now_ms - since < self._for_ms + FIRINGS_RESET_MS
         }
         for name, subject in list(self._subjects.items()):
             latest, lasted_ms = subject.latest, now_ms - subject.since_ms
@@ -202,10 +204,10 @@ class Evaluator:
                     lasted_ms = max(lasted_ms, (latest.held_ms or 0) + latest.age_ms + unchanged_ms)
                 self._fire_if_due(subject, lasted_ms)
             elif name in self._firing:
-                if lasted_ms >= CALM_MS[: subject.firings][-1]:
+                if lasted_ms >= RESOLVE_DELAYS_MS[: subject.firings][-1]:
                     self._firing.remove(name)
                     self._changes.append(latest)
-            elif lasted_ms >= FORGET_MS:
+            elif lasted_ms >= FIRINGS_RESET_MS:
                 del self._subjects[name]
         changes, self._changes = self._changes, []
         return changes

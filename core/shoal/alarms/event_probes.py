@@ -18,7 +18,7 @@ from shoal.alarms.fields import Value
 from shoal.alarms.probes import C, Probe, Sources
 from shoal.alarms.rules import SilentCondition, ValueCondition, duration
 from shoal.alarms.state import AlarmState
-from shoal.alarms.timeline import PROMPT_US, Reading, Timeline, age_ms, time_of
+from shoal.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
 from shoal.base.clock import WallReading
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX
@@ -117,8 +117,8 @@ class _EventProbe(Probe[C]):
                     since_us = take(event)
                     if since_us is None or event.epoch_us <= since_us:  # all remaining events are too old
                         return
-                    if since_us > EARLIEST_US + PROMPT_US:
-                        since = timestamp(since_us - PROMPT_US)
+                    if since_us > EARLIEST_US + UNDELAYED_US:
+                        since = timestamp(since_us - UNDELAYED_US)
                 count, read, events = min(4 * count, self._page), read + len(events), []
             if done:
                 return
@@ -170,7 +170,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         self._silences: dict[str, _Silence] = {}
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
         what = f"{' or '.join(condition.types)} event" if condition.types else "event"
-        self._nothing = f"has had no {short(what)}"
+        self._silence_text = f"has had no {short(what)}"
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
@@ -206,7 +206,9 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         self._started = True
         if versions:
             counted = any(each.timeline.latest for each in self._silences.values())
-            self.warning = None if counted else f"{short(pattern)} {self._nothing} that this alarm counts"
+            self.warning = (
+                None if counted else f"{short(pattern)} {self._silence_text} that this alarm counts"
+            )
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
@@ -259,7 +261,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         )
 
     def _report_silence(self, subject: str, version: int) -> None:
-        message = f"{short(subject)} {self._nothing} for {duration(self._for_ms)}"
+        message = f"{short(subject)} {self._silence_text} for {duration(self._for_ms)}"
         self.evaluator.observe(
             Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
         )
@@ -346,10 +348,10 @@ class ValueProbe(_EventProbe[ValueCondition]):
             events, after = await self._read_values(after)
             for event, value in events:
                 if batch and self._ends_batch(batch[-1][0], event, len(batch)):
-                    await self._take_batch(batch)
+                    await self._evaluate_batch(batch)
                 batch.append((event, value))
             await asyncio.sleep(0)  # a read from memory does not yield to other tasks
-        await self._take_batch(batch)
+        await self._evaluate_batch(batch)
         self.position = after
 
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
@@ -359,11 +361,11 @@ class ValueProbe(_EventProbe[ValueCondition]):
         # show that the condition was interrupted. The first undelayed reading ends the batch.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
-    async def _take_batch(self, batch: list[tuple[Event, Value]]) -> None:
+    async def _evaluate_batch(self, batch: list[tuple[Event, Value]]) -> None:
         """Evaluate the events of `batch` in the order in which they happened, then clear `batch`."""
         now = self._clock.wall()
         for event, value in sorted(batch, key=lambda each: time_of(each[0], now)):
-            await self._take(event, value)
+            await self._evaluate_event(event, value)
         if batch:
             self.position = batch[-1][0].position
         batch.clear()
@@ -410,14 +412,14 @@ class ValueProbe(_EventProbe[ValueCondition]):
             return timeline.since_us if long_enough else timeline.cleared_us
 
         await self._read_backward(stream_id, start, take)
-        self._keep(stream_id, timeline)
+        self._cache_timeline(stream_id, timeline)
         if latest is not None and timeline.latest is not None:
             if timeline.cleared_us > EARLIEST_US:
                 self.evaluator.move_wait(stream_id, 0)
             held_ms = timeline.held_ms(timeline.latest.time_us)
             self._observe(stream_id, timeline.latest, held_ms, age_ms(latest, now, just_arrived=False))
 
-    async def _take(self, event: Event, value: Value) -> None:
+    async def _evaluate_event(self, event: Event, value: Value) -> None:
         stream_id, now = event.stream_id, self._clock.wall()
         time_us = time_of(event, now)
         live = time_us >= event.epoch_us
@@ -425,7 +427,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
             if event.version and (self._for_ms or not live or self._condition.compare(value) is None):
                 await self._rebuild_timeline(stream_id, event.version - 1)
             else:
-                self._keep(stream_id, Timeline())
+                self._cache_timeline(stream_id, Timeline())
         timeline = self._timelines[stream_id]
         timeline.follow_clock(time_us, now.epoch_us)
         if live:  # a reading that arrives without delay is the latest, even if the clock was set back
@@ -443,7 +445,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         if timeline.since_us != since_us and timeline.latest is not None:
             self.evaluator.move_wait(stream_id, timeline.held_ms(timeline.latest.time_us))
 
-    def _keep(self, stream_id: str, timeline: Timeline) -> None:
+    def _cache_timeline(self, stream_id: str, timeline: Timeline) -> None:
         if len(self._timelines) >= MAX_SUBJECTS:
             self._timelines.clear()  # timelines are rebuilt on demand
         self._timelines[stream_id] = timeline

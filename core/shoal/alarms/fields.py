@@ -43,14 +43,14 @@ class FieldCache:
             # Avoid `event.data`, which would keep the decoded payload in memory.
             data = decode_payload(event.data_raw, event.content_type)
             found = ((name, value_at(data, path)) for name, path in self._paths.items())
-            values = {name: _small(value) for name, value in found if value is not None}
+            values = {name: _compact(value) for name, value in found if value is not None}
             self._values[event.position] = values
             if len(self._values) * (_ENTRY_BYTES + _VALUE_BYTES * len(self._paths)) > CACHE_BYTES:
                 self._values.popitem(last=False)
         return values.get(field)
 
 
-def _small(value: Any) -> Value:
+def _compact(value: Any) -> Value:
     if isinstance(value, str):
         # Keep one extra character, so that a truncated string never equals the rule's string.
         return value[: TEXT_CHARACTERS + 1]

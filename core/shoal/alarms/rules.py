@@ -148,13 +148,15 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
     for index, url in enumerate(rule.notify):
         try:
             parse_target(url)
-            targets += _meant_by(url, rule.notify.count(url), former_targets) if lacks_secrets(url) else [url]
+            targets += (
+                _unmasked_urls(url, rule.notify.count(url), former_targets) if lacks_secrets(url) else [url]
+            )
         except ValueError as error:
             raise InvalidRequest(str(error), pointer=f"/notify/{index}") from None
     return msgspec.structs.replace(rule, notify=tuple(dict.fromkeys(targets)))
 
 
-def _meant_by(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
+def _unmasked_urls(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:
     """Return the full URLs in `former_targets` that the redacted URL `hidden` stands for.
 
     `count` is how often the new rule lists `hidden`. Raises ValueError if a different number of URLs match, because it

@@ -170,16 +170,16 @@ class RunningAlarm:
 
     def _store_waits(self, now_ms: int) -> None:
         now_us, stored = self._clock.wall().epoch_us, self.state.pending
-        least_ms = min(UNSTORED_WAIT_MS, self.state.rule.for_ms // 10)
+        minimum_ms = min(UNSTORED_WAIT_MS, self.state.rule.for_ms // 10)
         pending: dict[str, int] = {}
         for subject, since_ms in self._probe.waiting_since_ms.items():
             since_us = now_us - (now_ms - since_ms) * 1_000
             # Keep the stored start time, unless the condition was interrupted or the clock has jumped.
             if subject in stored and (
-                self._awaits_clock or abs(stored[subject] - since_us) <= (least_ms + 1_000) * 1_000
+                self._awaits_clock or abs(stored[subject] - since_us) <= (minimum_ms + 1_000) * 1_000
             ):
                 pending[subject] = stored[subject]
-            elif now_ms - since_ms >= least_ms and len(pending) < MAX_FIRING:
+            elif now_ms - since_ms >= minimum_ms and len(pending) < MAX_FIRING:
                 pending[subject] = since_us
         if pending != stored:
             self.state.pending = pending

@@ -10,7 +10,7 @@ from shoal.model.time.event_time import APART_US, LAST_US, capped_us
 from shoal.model.time.timestamps import EARLIEST_US
 from shoal.types import Event
 
-PROMPT_US: Final = 1_000
+UNDELAYED_US: Final = 1_000
 """An event that arrives within this time after its timestamp counts as undelayed.
 
 The tolerance is needed because appends in one log entry share a timestamp, but get arrival times 1 us apart.
@@ -37,7 +37,7 @@ def time_of(event: Event, now: WallReading) -> int:
 
     An event cannot happen after it arrives, so if the node trusts its clock, the arrival time is an upper limit.
     """
-    if 0 <= event.epoch_us - event.clock_us < PROMPT_US:
+    if 0 <= event.epoch_us - event.clock_us < UNDELAYED_US:
         return event.epoch_us
     trusted = now.quality != "unknown" or event.clock_us > LAST_US
     return capped_us(event.clock_us, event.epoch_us, now.epoch_us if trusted else None, 0)
@@ -89,7 +89,7 @@ class Timeline:
 
     def follow_clock(self, time_us: int, now_us: int) -> None:
         """Shift the recorded times back if the clock was set back, so that new readings do not look outdated."""
-        if self.latest is None or self.latest.time_us <= max(time_us, now_us + PROMPT_US):
+        if self.latest is None or self.latest.time_us <= max(time_us, now_us + UNDELAYED_US):
             return
         if abs(now_us - time_us) <= APART_US:
             step_us = self.latest.time_us - time_us

@@ -20,11 +20,11 @@ from shoal.connectors.definitions import Definition, InputDefinition
 from shoal.connectors.views import Counts, Input, Output, Refusal, Status
 from shoal.errors import ShoalError, Unavailable
 
-CONTACT_S: Final = 10.0
+REMOTE_TIMEOUT_S: Final = 10.0
 """How long testing or removing a connector waits for the remote system."""
 STATUS_S: Final = 2.0
 RETRY_FIRST_S: Final = 1.0
-RETRY_LONGEST_S: Final = 30.0
+RETRY_MAX_S: Final = 30.0
 NOT_RESTORED: Final = "backups omit the credentials: set it again with the full URL"
 
 _log = logging.getLogger("shoal.connectors")
@@ -80,11 +80,11 @@ class RunningConnector:
         """Try to connect to the remote system. Return the reason for a failure, or None on success."""
         if lacks_secrets(self.definition.url):
             return NOT_RESTORED
-        return await self._contact(lambda connector: connector.test())
+        return await self._call_remote(lambda connector: connector.test())
 
     async def remove(self) -> None:
         """Clean up after the stopped connector. Errors of the remote system are only logged. Raises Unavailable."""
-        if (reason := await self._contact(lambda connector: connector.remove())) is not None:
+        if (reason := await self._call_remote(lambda connector: connector.remove())) is not None:
             _log.warning("%s could not clean up at the other side: %s", self.activity.label, reason)
 
     async def status(self) -> Status:
@@ -108,11 +108,11 @@ class RunningConnector:
                 await (await self.connector()).run()
             except Exception as error:  # noqa: BLE001 - reported; one connector must not stop the others
                 self.activity.failed(self._explain(error))
-            await asyncio.sleep(backoff(attempt, RETRY_FIRST_S, RETRY_LONGEST_S))
+            await asyncio.sleep(backoff(attempt, RETRY_FIRST_S, RETRY_MAX_S))
 
-    async def _contact(self, action: Callable[[Connector], Awaitable[None]]) -> str | None:
+    async def _call_remote(self, action: Callable[[Connector], Awaitable[None]]) -> str | None:
         try:
-            async with asyncio.timeout(CONTACT_S):
+            async with asyncio.timeout(REMOTE_TIMEOUT_S):
                 await action(await self.connector())
         except Unavailable:  # a problem of this node, not of the remote system, so the client should retry
             raise

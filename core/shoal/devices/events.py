@@ -148,18 +148,18 @@ def _converted(clock_ms: int, behind_ms: int, report: wire.Report) -> tuple[int,
 
 
 def writes_of(
-    drafts: Iterable[Draft], source: Source, taken_in: Collection[str], new_id: Callable[[], bytes]
+    drafts: Iterable[Draft], source: Source, id_conflicts: Collection[str], new_id: Callable[[], bytes]
 ) -> list[TimedWrite]:
     """Group the drafts into writes, keeping the order of the device's log.
 
-    An event's id is normally derived from its log record. `taken_in` lists the streams in which such derived ids are
+    An event's id is normally derived from its log record. `id_conflicts` lists the streams in which such derived ids are
     already taken. An event for one of these streams gets a new id, and keeps the derived id in its metadata.
     """
 
     def event_of(draft: Draft) -> TimedEvent:
         derived = None if draft.record is None else source.event_id(source.log, draft.record.seq)
         metadata = draft.metadata
-        if derived is not None and draft.stream in taken_in:
+        if derived is not None and draft.stream in id_conflicts:
             derived, metadata = None, metadata | {"record": derived}
         content = (draft.type, draft.data, draft.content_type, _encode(metadata))
         return TimedEvent(derived or new_id(), derived is not None, *content, occurred_us=draft.occurred_us)

@@ -104,7 +104,7 @@ class Fleet:
             request = wire.decode_request(body)
             contact.version = request.version
             if action == "hello":
-                self._note_report(name, request)
+                self._record_report(name, request)
             report = contact.report if contact.clock == request.clock else wire.Report()
             source = Source(name, device.streams, log, request, self._known_time_ms(), report)
             mark, extra, contradicted = await self._execute(action, source, device, key)
@@ -118,7 +118,7 @@ class Fleet:
             key, signed.mac, mark.hwm, mark.crc, self._known_time_ms(), extra
         ), contradicted
 
-    def _note_report(self, name: str, hello: wire.Request) -> None:
+    def _record_report(self, name: str, hello: wire.Request) -> None:
         """Keep the report of a `hello`. Log a problem when it begins, since the device repeats it in each report."""
         contact, report = self._contacts[name], wire.decode_report(hello.rest)
         before = contact.report
@@ -149,24 +149,24 @@ class Fleet:
             version, offset, name = wire.decode_file_request(source.request.rest)
             content = await self.releases.file(device.target, version, name)
             return _Outcome(Mark(source.log), content[offset : offset + wire.FILE_PART_BYTES])
-        news = await self._pending_changes(device, key, source.request.version)
+        changes = await self._pending_changes(device, key, source.request.version)
         if action == "hello":
-            return _Outcome((await load_marks(self._store(), source.device)).value.of(source.log), news)
+            return _Outcome((await load_marks(self._store(), source.device)).value.of(source.log), changes)
         batch = wire.decode_batch(source.request.rest)
         mark = await receive(self._store(), source, batch, self._ids, self._clock.wall().epoch_us // 1000)
-        return _Outcome(mark, news, contradicts(batch, mark))
+        return _Outcome(mark, changes, contradicts(batch, mark))
 
     async def _pending_changes(self, device: Device, key: bytes, running: int) -> bytes:
         """Return the release offer and key rotation that are pending for a device, as JSON (empty if there are none).
 
         `key` is the key that the device signed with, and `running` is its application version.
         """
-        news: dict[str, int | str] = {}
+        changes: dict[str, int | str] = {}
         if (offered := await self.releases.version(device.target)) > running:
-            news["offer"] = offered
+            changes["offer"] = offered
         if device.keys is not None and device.keys.salt and key == device.keys.key:
-            news["rotate"] = device.keys.salt.hex()
-        return msgspec.json.encode(news) if news else b""
+            changes["rotate"] = device.keys.salt.hex()
+        return msgspec.json.encode(changes) if changes else b""
 
     def _known_time_ms(self) -> int:
         """Return the wall-clock time, or 0 if this node's clock is too unreliable for devices to follow."""

@@ -81,8 +81,8 @@ def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: in
         notices.append(Notice("device.diverged", facts))
     if batch.first > covered + 1:
         notices.append(Notice("device.gap", {"log": log, "first": covered + 1, "last": batch.first - 1}))
-    takes_turns = mark in marks.logs[1:]
-    if takes_turns and (conflict_ms is None or abs(now_ms - conflict_ms) >= CONFLICT_PAUSE_MS):
+    alternates = mark in marks.logs[1:]
+    if alternates and (conflict_ms is None or abs(now_ms - conflict_ms) >= CONFLICT_PAUSE_MS):
         conflict_ms = now_ms
         notices.append(Notice("device.conflict", {"logs": [log, marks.logs[0].log]}))
     logs = (Mark(log, records[-1].seq, records[-1].crc), *(each for each in marks.logs if each != mark))

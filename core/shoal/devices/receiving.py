@@ -45,18 +45,18 @@ async def receive(store: LocalStore, source: Source, batch: Batch, ids: EventIds
         return before.value.of(source.log)
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
-    taken_in: set[str] = set()
+    id_conflicts: set[str] = set()
     # This loop terminates: each retry is caused by one stream, and no stream fails twice for the same reason.
     while True:
         drafts = await _drafts(store, source, progress)
-        # If event ids were already in use (`taken_in`), records of the current log were probably stored before its
+        # If event ids were already in use (`id_conflicts`), records of the current log were probably stored before its
         # high-water mark was evicted. Then check for duplicates from the current log as well as from earlier logs.
-        drafts = await _not_stored(store, source, drafts, [mark, *earlier] if taken_in else earlier)
-        writes = writes_of(drafts, source, taken_in, lambda: ids.take(1)[0])
+        drafts = await _without_stored(store, source, drafts, [mark, *earlier] if id_conflicts else earlier)
+        writes = writes_of(drafts, source, id_conflicts, lambda: ids.take(1)[0])
         try:
             await store.documents.save(before, msgspec.json.encode(progress.marks), writes=writes)
         except (EventIdReused, EventDeleted) as error:
-            taken_in.add(error.stream_id)
+            id_conflicts.add(error.stream_id)
         except StreamTombstoned:
             continue  # the stream was deleted just now; the next `_drafts` call detects that
         else:
@@ -74,7 +74,7 @@ async def _drafts(store: LocalStore, source: Source, progress: Progress) -> list
     return drafted(tombstoned) if tombstoned else drafts
 
 
-async def _not_stored(
+async def _without_stored(
     store: LocalStore, source: Source, drafts: list[Draft], logs: Sequence[Mark]
 ) -> list[Draft]:
     """Return `drafts` without the records that have already been stored as part of any of `logs`."""

@@ -119,7 +119,7 @@ class Registry:
 
     async def get(self, name: str) -> Device:
         """Return the device `name`. Raises NotFound."""
-        return _named(await self.all(), name)
+        return _require_device(await self.all(), name)
 
     async def register(self, name: str, wanted: DeviceRegistration) -> None:
         """Add a device, or change its target and streams. Raises AlreadyExists, InvalidRequest."""
@@ -139,13 +139,13 @@ class Registry:
     async def revoke(self, name: str) -> None:
         """Remove a device, even if the disk is full. The high-water marks of its logs are kept. Raises NotFound."""
         async with self._changing(urgent=True) as devices:
-            _named(devices, name)
+            _require_device(devices, name)
             del devices[name]
 
     async def begin_rotation(self, name: str) -> Keys:
         """Ask a device to change its key, unless a rotation is in progress. Raises NotFound."""
         async with self._changing() as devices:
-            device = _named(devices, name)
+            device = _require_device(devices, name)
             if device.keys is None:
                 raise NotFound(
                     f"the node has no key for this device: restore it with `shoal mp provision {name}`"
@@ -173,7 +173,7 @@ class Registry:
             self.on_change()
 
 
-def _named(devices: Mapping[str, Device], name: str) -> Device:
+def _require_device(devices: Mapping[str, Device], name: str) -> Device:
     if name not in devices:
         raise NotFound(f"no device is registered as {name!r}")
     return devices[name]

@@ -1,1 +1,4 @@
-"""Implements `shoal mp`: flashing, provisioning and updating microcontrollers, which run `shoal_mp`."""
+"""The logic of `shoal mp`: flashing, provisioning and updating microcontrollers, and reading their logs.
+
+The commands themselves are in `shoal_host.commands.mp`.
+"""

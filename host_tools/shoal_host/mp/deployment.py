@@ -98,8 +98,8 @@ def deploy_to(
     idle = slots.other(active)
     files.write(SETTINGS_FILE, settings.for_device(present))
     _activate(files, active, version)  # cancel any unconfirmed update: its slot is overwritten next
-    _fill(files, idle, program.application, step)
-    _fill(files, _LIBRARY, program.library, step)
+    _sync_directory(files, idle, program.application, step)
+    _sync_directory(files, _LIBRARY, program.library, step)
     if (main := files.read("main.py")) and _without_comments(main) != _without_comments(MAIN):
         step("keeping the previous main.py as main.old")
         files.write("main.old", main)
@@ -132,7 +132,7 @@ def _confirmed(files: DeviceFiles) -> tuple[str, int]:
     return state["slot"], state["version"]
 
 
-def _fill(
+def _sync_directory(
     files: DeviceFiles, directory: str, wanted: Mapping[str, bytes], step: Callable[[str], None]
 ) -> None:
     for number, (name, content) in enumerate(wanted.items(), 1):

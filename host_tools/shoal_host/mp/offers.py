@@ -7,11 +7,9 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.client.http_request import Outgoing
 from shoal.errors import AlreadyExists, NotFound
-from shoal_host.admin.cluster_client import with_cluster
 from shoal_host.arguments.options import Target
-from shoal_host.mp.registry import registered_devices
+from shoal_host.mp.registry import registered_devices, request
 from shoal_host.mp.releases import KEY_FILE, release_key, signed_release
 from shoal_host.terminal.exits import USAGE, Failure
 
@@ -39,7 +37,7 @@ def publish_release(
 
     def upload(number: int) -> Offer:
         body = msgspec.json.encode(signed_release(files, target, number, key))
-        _request(cluster, "PUT", target, body)
+        request(cluster, "PUT", f"releases/{target}", body)
         return Offer(target, number, [device.name for device in devices])
 
     if version:
@@ -57,17 +55,12 @@ def withdraw_release(cluster: Target, target: str) -> int:
     version = _offered_version(cluster, target)
     if not version:
         raise NotFound(f"no release is offered to the target {target}: check --target")
-    _request(cluster, "DELETE", target)
+    request(cluster, "DELETE", f"releases/{target}")
     return version
 
 
 def _offered_version(cluster: Target, target: str) -> int:
     try:
-        return int(msgspec.json.decode(_request(cluster, "GET", target))["version"])
+        return int(msgspec.json.decode(request(cluster, "GET", f"releases/{target}"))["version"])
     except NotFound:
         return 0
-
-
-def _request(cluster: Target, method: str, target: str, body: bytes | None = None) -> bytes:
-    outgoing = Outgoing(method, f"/v1/mp/releases/{target}", body=body)
-    return with_cluster(cluster, lambda boards: boards.by_leader(outgoing))

@@ -21,7 +21,7 @@ from shoal_host.terminal.output import note
 def registered_devices(target: Target) -> list[RegisteredDevice]:
     """Return the registered devices, as reported by the node that responds."""
     try:
-        found = msgspec.json.decode(_request(target, "GET", ""), type=RegisteredDevices)
+        found = msgspec.json.decode(request(target, "GET", "devices"), type=RegisteredDevices)
     except (NotFound, msgspec.DecodeError) as error:
         raise NotFound(
             f"{target.urls[0]} has no registry of devices: check --url, or update the node"
@@ -31,7 +31,7 @@ def registered_devices(target: Target) -> list[RegisteredDevice]:
     return found.devices
 
 
-def present_or_new_settings(target: Target, directory: Path, name: str) -> Settings:
+def saved_or_new_settings(target: Target, directory: Path, name: str) -> Settings:
     """Return the device's saved settings. If there are none, return new, unsaved settings with a fresh key."""
     if settings_path(directory, name).exists():
         return load_settings(directory, name)
@@ -52,7 +52,7 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
     if is_new := not path.exists():
         save_settings(directory, settings)  # save first, so the key is kept if the response is lost
     try:
-        _request(target, "PUT", f"/{settings.name}", msgspec.json.encode(body))
+        request(target, "PUT", f"devices/{settings.name}", msgspec.json.encode(body))
     except AlreadyExists as error:
         raise _other_key(directory, settings.name) from error
     except InvalidRequest:
@@ -65,22 +65,23 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
 def rotate_key(target: Target, directory: Path, name: str) -> None:
     """Start a key rotation on the cluster, and save the new key that the device will derive."""
     settings = load_settings(directory, name)
-    rotation = msgspec.json.decode(_request(target, "POST", f"/{name}/rotate"), type=KeyRotation)
+    rotation = msgspec.json.decode(request(target, "POST", f"devices/{name}/rotate"), type=KeyRotation)
     save_settings(directory, settings.rotated(rotation.key, rotation.salt))
 
 
 def revoke_key(target: Target, directory: Path, name: str) -> None:
     """Remove a device from the cluster's registry, and rename its local settings file to revoked.json."""
-    _request(target, "GET", f"/{name}")  # fail early on a wrong name, address or token
+    request(target, "GET", f"devices/{name}")  # fail early on a wrong name, address or token
     try:
-        _request(target, "DELETE", f"/{name}")
+        request(target, "DELETE", f"devices/{name}")
     finally:
         retire_settings(directory, name)  # even on an error, because the node may have revoked the key
 
 
-def _request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:
-    outgoing = Outgoing(method, f"/v1/mp/devices{path}", body=body)
-    return with_cluster(target, lambda boards: boards.by_leader(outgoing))
+def request(target: Target, method: str, path: str, body: bytes | None = None) -> bytes:
+    """Send a request for `/v1/mp/<path>` to the leader, and return the body of the response."""
+    outgoing = Outgoing(method, f"/v1/mp/{path}", body=body)
+    return with_cluster(target, lambda client: client.by_leader(outgoing))
 
 
 def _other_key(directory: Path, name: str) -> Failure:

@@ -80,7 +80,7 @@ class SerialDevice:
         """Return the major, minor and patch number of the device's MicroPython."""
         expression = "__import__('sys').implementation.version[:3]"
         return self._retrying(
-            "ask for the version", lambda: _twice(lambda: tuple(self._transport.eval(expression)))
+            "ask for the version", lambda: _query_twice(lambda: tuple(self._transport.eval(expression)))
         )
 
     def names(self, directory: str) -> list[str]:
@@ -88,11 +88,11 @@ class SerialDevice:
             entries = self._transport.fs_listdir(directory) if self._transport.fs_isdir(directory) else []
             return sorted(entry.name for entry in entries if not stat.S_ISDIR(entry.st_mode))
 
-        return self._retrying(f"list {directory}", lambda: _twice(attempt))
+        return self._retrying(f"list {directory}", lambda: _query_twice(attempt))
 
     def read(self, path: str) -> bytes | None:
         def attempt() -> bytes | None:
-            if not _twice(lambda: self._transport.fs_exists(path)):
+            if not _query_twice(lambda: self._transport.fs_exists(path)):
                 return None
             content = bytes(self._transport.fs_readfile(path))
             self._verify(path, content)
@@ -102,7 +102,7 @@ class SerialDevice:
 
     def write(self, path: str, content: bytes) -> None:
         def attempt() -> None:
-            if self._transport.fs_exists(path) and self._holds(path, content):
+            if self._transport.fs_exists(path) and self._has_content(path, content):
                 return
             for directory in map(str, reversed(PurePosixPath(path).parents[:-1])):
                 if not self._transport.fs_isdir(directory):
@@ -116,16 +116,16 @@ class SerialDevice:
 
     def remove(self, path: str) -> None:
         def attempt() -> None:
-            if _twice(lambda: self._transport.fs_exists(path)):
+            if _query_twice(lambda: self._transport.fs_exists(path)):
                 self._transport.fs_rmfile(path)
 
         self._retrying(f"remove {path}", attempt)
 
-    def _holds(self, path: str, content: bytes) -> bool:
+    def _has_content(self, path: str, content: bytes) -> bool:
         return bool(self._transport.fs_hashfile(path, "sha256") == sha256(content).digest())
 
     def _verify(self, path: str, content: bytes) -> None:
-        if not self._holds(path, content):
+        if not self._has_content(path, content):
             raise ValueError("the copy differs from the original")
 
     def _retrying(self, what: str, attempt: Callable[[], T]) -> T:
@@ -157,7 +157,7 @@ class SerialDevice:
         return Failure(f"cannot {what} on {port} in {TRIES} tries ({error}): try again with another cable")
 
 
-def _twice(ask: Callable[[], T]) -> T:
+def _query_twice(ask: Callable[[], T]) -> T:
     """Call `ask` twice and return the result. Raises ValueError if the two results differ.
 
     A difference means that data was corrupted on the serial line.

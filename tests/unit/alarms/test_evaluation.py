@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.alarms.evaluation import FORGET_MS, MAX_FIRING, Evaluator, Observation
+from shoal.alarms.evaluation import FIRINGS_RESET_MS, MAX_FIRING, Evaluator, Observation
 from shoal.alarms.rules import AlarmRule, AwayCondition
 from shoal.alarms.state import MAX_WAITING, AlarmState, Notice
 
@@ -38,7 +38,7 @@ def test_a_hovering_value_is_reported_a_few_times_and_then_keeps_firing():
     evaluator = Evaluator(0, [])
     day = [(minute * 60_000, minute % 10 == 0) for minute in range(1_440)]
     assert [holds for _, holds in play(evaluator, day)] == [True, False] * 3 + [True]
-    later = day[-1][0] + FORGET_MS
+    later = day[-1][0] + FIRINGS_RESET_MS
     assert play(evaluator, [(later, False)] * 2) == [(later, False)]
     assert play(evaluator, [(later, True), (later, False)]) == [(later, True), (later, False)]
 
@@ -51,7 +51,8 @@ def test_subjects_beyond_the_limit_fire_when_a_slot_is_free():
 
 
 @given(
-    st.lists(st.tuples(st.integers(0, FORGET_MS), st.booleans(), st.booleans())), st.sampled_from([0, 60_000])
+    st.lists(st.tuples(st.integers(0, FIRINGS_RESET_MS), st.booleans(), st.booleans())),
+    st.sampled_from([0, 60_000]),
 )
 def test_firing_and_over_alternate_even_if_the_evaluator_is_replaced(steps, for_ms):
     evaluator, now_ms, fires = Evaluator(for_ms, []), 0, False

@@ -17,7 +17,7 @@ from shoal.system.tls import client_context
 
 TIMEOUT_S: Final = 10.0
 RESPONSE_BYTES: Final = 64 * 1024
-TOO_LATE: Final = "the server did not respond in time"
+TIMED_OUT: Final = "the server did not respond in time"
 
 T = TypeVar("T")
 
@@ -44,15 +44,15 @@ class NotDelivered(Exception):
     """Ends a delivery attempt with the status `failed`. The exception's message becomes `Outcome.error`."""
 
 
-class TooLate(NotDelivered):
+class ResponseTimeout(NotDelivered):
     """Raised if a server accepts the connection but does not respond in time."""
 
 
 class Attempt:
-    """Limits one exchange with a server to `at_most_s` seconds and `RESPONSE_BYTES` of responses."""
+    """Limits one exchange with a server to `limit_s` seconds and `RESPONSE_BYTES` of responses."""
 
-    def __init__(self, at_most_s: float = float("inf")) -> None:
-        self._end_s = time.monotonic() + at_most_s
+    def __init__(self, limit_s: float = float("inf")) -> None:
+        self._end_s = time.monotonic() + limit_s
         self._left_bytes = RESPONSE_BYTES
         self.allow(TIMEOUT_S)
 
@@ -100,7 +100,7 @@ class Attempt:
             connection.settimeout(self.left_s())
             received = connection.recv(min(size, self._left_bytes))
         except TimeoutError:  # smtplib and paho would misreport a timeout as a closed connection
-            raise TooLate(TOO_LATE) from None
+            raise ResponseTimeout(TIMED_OUT) from None
         self._left_bytes -= len(received)
         return received
 

@@ -45,13 +45,13 @@ def compose(url: str, notification: Notification) -> Post:
         content = _DISCORD_MARKUP.sub(r"\\\g<0>", text)
         fields |= {"content": content, "allowed_mentions": {"parse": []}, "flags": _DISCORD_NO_PREVIEWS}
         if _DISCORD_HOST.fullmatch(host):
-            url = _confirmed(parts._replace(path=discord[1]))
+            url = _with_confirmation(parts._replace(path=discord[1]))
         return Post(url, fields, hint="for a forum channel, add ?thread_id= with the id of a post")
     if _SLACK_PATH.fullmatch(parts.path):
         escaped = html.escape(text, quote=False)
         return Post(url, fields | {"text": escaped, "mrkdwn": False, "unfurl_links": False})
     if _TELEGRAM_PATH.fullmatch(parts.path):
-        fields |= {"text": text, "entities": _inert_words(text), "disable_web_page_preview": True}
+        fields |= {"text": text, "entities": _code_entities(text), "disable_web_page_preview": True}
         return Post(url, fields, hint="check ?chat_id=, and send the bot a message first")
     if host == "chat.googleapis.com":  # Google Chat refuses unknown fields, and has no escape for mentions
         return Post(url, {"text": text.replace("<", "<\N{ZERO WIDTH SPACE}")})
@@ -70,14 +70,14 @@ def _shorten(text: str) -> str:
     return text if len(text) <= MAX_CHARACTERS else f"{text[:half]}…{text[-half:]}"
 
 
-def _confirmed(parts: SplitResult) -> str:
+def _with_confirmation(parts: SplitResult) -> str:
     """Add `wait=true` to a Discord URL. Without it, Discord reports success even if it drops the message."""
     if "wait" not in parse_qs(parts.query):
         parts = parts._replace(query=f"{parts.query}&wait=true".lstrip("&"))
     return parts.geturl()
 
 
-def _inert_words(text: str) -> list[dict[str, Any]]:
+def _code_entities(text: str) -> list[dict[str, Any]]:
     """Return Telegram entities that format possible mentions, commands and links as code, to disable them."""
     return [
         {"type": "code", "offset": _utf16_units(text[: word.start()]), "length": _utf16_units(word[0])}

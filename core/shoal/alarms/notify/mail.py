@@ -13,7 +13,14 @@ from email.message import EmailMessage
 from email.policy import SMTP
 from typing import Any, Final
 
-from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome, TooLate, verifying_context
+from shoal.alarms.notify.attempt import (
+    TIMED_OUT,
+    Attempt,
+    NotDelivered,
+    Outcome,
+    ResponseTimeout,
+    verifying_context,
+)
 from shoal.alarms.notify.targets import Mailbox, Server
 from shoal.alarms.views import Notification
 from shoal.base.address import is_loopback
@@ -112,9 +119,9 @@ def _connect(server: Server, attempt: Attempt) -> _LimitedSmtp:
         return _LimitedSmtps(server, attempt, context=verifying_context())
     try:
         return _LimitedSmtp(server, attempt)
-    except TooLate:
+    except ResponseTimeout:
         if server.port == smtplib.SMTP_SSL_PORT:
-            raise NotDelivered(f"{TOO_LATE}: port {server.port} needs smtps://") from None
+            raise NotDelivered(f"{TIMED_OUT}: port {server.port} needs smtps://") from None
         raise
 
 
@@ -168,7 +175,7 @@ def _transfer(smtp: _LimitedSmtp, target: Mailbox, mail: bytes, reached: frozens
         smtp.response_s = CONFIRMATION_S
         try:
             code, text = smtp.data(mail)
-        except TooLate:
+        except ResponseTimeout:
             raise NotDelivered(
                 "the server did not confirm the mail in time, but may still deliver it"
             ) from None

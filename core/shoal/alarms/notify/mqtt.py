@@ -16,7 +16,7 @@ from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 from paho.mqtt.reasoncodes import ReasonCode
 
-from shoal.alarms.notify.attempt import Attempt, NotDelivered, Outcome, TooLate, verifying_context
+from shoal.alarms.notify.attempt import Attempt, NotDelivered, Outcome, ResponseTimeout, verifying_context
 from shoal.alarms.notify.targets import Server, Topic
 from shoal.alarms.views import Notification
 
@@ -26,7 +26,7 @@ RECEIVE_MAXIMUM: Final = 1_000
 _NEVER_EXPIRES: Final = 0xFFFF_FFFF
 _UNSUPPORTED_VERSION: Final = 0x84
 _TOO_LARGE: Final = 0x95
-ABOUT_THE_MESSAGE: Final = ("Packet too large", "Payload format invalid")
+MESSAGE_REFUSALS: Final = ("Packet too large", "Payload format invalid")
 CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
 
 
@@ -142,7 +142,7 @@ def connect(server: Server, attempt: Attempt, session: Session | None = None) ->
     except ConnectionEnded as error:  # many brokers without MQTT 5 close the connection without a reason code
         if error.reason is not None and error.reason.value != _UNSUPPORTED_VERSION:
             raise
-    except TooLate:  # some brokers without MQTT 5 ignore the CONNECT packet that they cannot parse
+    except ResponseTimeout:  # some brokers without MQTT 5 ignore the CONNECT packet that they cannot parse
         pass
     attempt.allow(timeout_s)
     return _connect(server, MQTTProtocolVersion.MQTTv311, attempt, session)
@@ -199,4 +199,4 @@ def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outc
         return Outcome("delivered")
     name = str(reasons[0])
     problem = f"the broker refused the message for this topic: {name.lower()}"
-    return Outcome("refused" if name in ABOUT_THE_MESSAGE else "failed", problem)
+    return Outcome("refused" if name in MESSAGE_REFUSALS else "failed", problem)

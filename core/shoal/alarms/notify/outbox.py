@@ -18,7 +18,7 @@ from shoal.base.backoff import backoff
 from shoal.errors import Unavailable
 
 RETRY_FIRST_S: Final = 1.0
-RETRY_MOST_S: Final = 300.0
+RETRY_MAX_S: Final = 300.0
 SLOW_S: Final = 15.0
 
 _log = logging.getLogger("shoal.alarms")
@@ -106,7 +106,7 @@ class _TargetQueue:
 
     async def _pause(self, outcome: Outcome) -> None:
         self._failures += 1
-        pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MOST_S)
+        pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MAX_S)
         if outcome.status == "failed":
             await sleep(max(pause_s, outcome.retry_after_s))
         else:  # the target is reachable, so a newly queued notice ends the pause early

@@ -9,7 +9,7 @@ import ssl
 from typing import Final
 
 from shoal.alarms.notify import attempt
-from shoal.alarms.notify.attempt import TOO_LATE, Attempt, NotDelivered, Outcome, verifying_context
+from shoal.alarms.notify.attempt import TIMED_OUT, Attempt, NotDelivered, Outcome, verifying_context
 from shoal.alarms.notify.targets import Mailbox, Topic, Webhook, lacks_secrets, parse_target
 from shoal.alarms.views import Notification
 
@@ -25,7 +25,7 @@ _CERTIFICATE_HINTS: Final = {
 
 async def send(url: str, notification: Notification) -> str | None:
     """Try to deliver once, with a short timeout for a waiting user. Return the error message, or None on success."""
-    return (await _try(url, notification, frozenset(), Attempt(at_most_s=2 * attempt.TIMEOUT_S))).error
+    return (await _try(url, notification, frozenset(), Attempt(limit_s=2 * attempt.TIMEOUT_S))).error
 
 
 async def deliver(url: str, notification: Notification, reached: frozenset[str]) -> Outcome:
@@ -65,7 +65,7 @@ def reason_for(error: Exception) -> str:
         case NotDelivered():
             reason = str(error)
         case TimeoutError():
-            reason = TOO_LATE
+            reason = TIMED_OUT
         case ssl.SSLCertVerificationError():
             reason = f"the server's certificate is not trusted: {error.verify_message}"
             reason = f"{reason.rstrip('.')}; {_CERTIFICATE_HINTS.get(error.verify_code, _OWN_AUTHORITY)}"

@@ -19,10 +19,10 @@ from shoal.alarms.notify.targets import Webhook
 from shoal.alarms.views import Notification
 from shoal.types import JSON
 
-RETRY_AFTER_MOST_S: Final = 3600.0
+RETRY_AFTER_MAX_S: Final = 3600.0
 """The longest `Retry-After` that is honoured, so that a wrong header cannot silence an alarm for days."""
 
-_ABOUT_THE_MESSAGE: Final = {400, 409, 413, 422, 451}
+_MESSAGE_REFUSALS: Final = {400, 409, 413, 422, 451}
 _HINTS: Final = {
     401: "check the login or the key in the URL",
     403: "check that the key in the URL is valid and permits posting",
@@ -79,7 +79,7 @@ def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:
         error += f": {hint}"
     pause_s = retry_after_s(headers, time.time())
     kind: Literal["refused", "failed"] = (
-        "refused" if status in _ABOUT_THE_MESSAGE and not pause_s else "failed"
+        "refused" if status in _MESSAGE_REFUSALS and not pause_s else "failed"
     )
     return Outcome(kind, error, pause_s)
 
@@ -108,7 +108,7 @@ def retry_after_s(headers: Mapping[str, str], now_s: float) -> float:
     except ValueError:
         until_s = _epoch_s(value)
         pause_s = until_s - (_epoch_s(headers.get("Date", "")) or now_s) if until_s else 0
-    return min(pause_s, RETRY_AFTER_MOST_S) if pause_s > 0 else 0.0
+    return min(pause_s, RETRY_AFTER_MAX_S) if pause_s > 0 else 0.0
 
 
 def _epoch_s(date: str) -> float | None:

@@ -30,7 +30,7 @@ STABLE_MS: Final = 10_000
 """A connection that lasts this long counts as stable. Denied subscriptions are also retried at this interval."""
 
 _MESSAGE_OVERHEAD: Final = 200
-_SUSPICIOUS: Final = 3
+_TAKEOVER_CONNECTIONS: Final = 3
 """After this many short connections in a row, another client probably uses the same id."""
 _TAKEN_OVER: Final = 0x8E
 _HINT: Final = "check that the broker is running"
@@ -74,7 +74,7 @@ class MqttInput:
 
     def _explain(self, error: Exception, client_id: str) -> str:
         reason = error.reason if isinstance(error, ConnectionEnded) else None
-        if reason == _TAKEN_OVER or (reason is None and self._short_connections >= _SUSPICIOUS):
+        if reason == _TAKEN_OVER or (reason is None and self._short_connections >= _TAKEOVER_CONNECTIONS):
             return (
                 f"the broker keeps closing the connection. Unless it is restarting, another client uses the id "
                 f"{client_id}: stop any node that runs on a copy of this data, or remove the input and set it again"
@@ -100,8 +100,8 @@ class MqttInput:
         clock, activity = self._context.clock, self._context.activity
         # Subscribe even if the broker has resumed the session, because a broker that crashed may have lost the latest
         # subscriptions.
-        asked = self._filters
-        responses = _subscribe(link, asked)
+        requested = self._filters
+        responses = _subscribe(link, requested)
         if former_filters:
             link.client.unsubscribe(former_filters)
             link.flush()
@@ -116,17 +116,17 @@ class MqttInput:
                     if held_bytes > BATCH_BYTES:
                         await queue.join()
                 if responses:
-                    self._denied = _denied(asked, responses.pop())
+                    self._denied = _denied(requested, responses.pop())
                     # Report only the first denial, not the retries.
-                    if self._denied and asked is self._filters:
+                    if self._denied and requested is self._filters:
                         activity.failed(_describe(self._denied))
-                    elif not self._denied and self._short_connections < _SUSPICIOUS:
+                    elif not self._denied and self._short_connections < _TAKEOVER_CONNECTIONS:
                         activity.succeeded()
                 if clock.monotonic_ms() - checked_ms >= STABLE_MS:
                     checked_ms = clock.monotonic_ms()
                     if self._denied:
-                        asked = [*self._denied]
-                        responses = _subscribe(link, asked)
+                        requested = [*self._denied]
+                        responses = _subscribe(link, requested)
                     elif self._short_connections:
                         self._short_connections = 0
                         activity.succeeded()

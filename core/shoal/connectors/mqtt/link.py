@@ -10,7 +10,7 @@ from typing import Final, cast
 
 from paho.mqtt.enums import MQTTProtocolVersion
 
-from shoal.alarms.notify.attempt import TOO_LATE, Attempt, TooLate
+from shoal.alarms.notify.attempt import TIMED_OUT, Attempt, ResponseTimeout
 from shoal.alarms.notify.mqtt import Connection, ConnectionEnded, Session, connect
 from shoal.alarms.notify.targets import Server
 from shoal.base.futures import resolve
@@ -55,7 +55,7 @@ class Link:
                 async with asyncio.timeout(SILENCE_S):
                     await readable
             except TimeoutError:
-                raise TooLate(TOO_LATE) from None
+                raise ResponseTimeout(TIMED_OUT) from None
             finally:
                 self._loop.remove_reader(self._socket.fileno())
         if not received:

@@ -1,1 +1,5 @@
-"""Outputs: the engine that sends a store's events to another system, and a module for each kind of target."""
+"""Outputs, which send a store's events to other systems.
+
+`engine` does the batching, the retries and the saving of progress for all of them. Each kind of target has a module
+that implements `target.Target`.
+"""

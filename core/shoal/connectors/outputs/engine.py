@@ -35,7 +35,7 @@ SLOWEST_BYTES_PER_S: Final = 50_000
 
 The timeout doubles each time it expires, and is reset when the output has caught up.
 """
-MOST_PATIENCE: Final = 16
+MAX_TIMEOUT_FACTOR: Final = 16
 LINGER_S: Final = 0.05
 """The pause after the output has caught up, so that frequent small appends share one batch and one disk write."""
 FIRST_RETRY_S: Final = 0.1
@@ -71,7 +71,7 @@ class Output:
         self._initial = _Saved(store.head if definition.start == "now" else 0, store.head)
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
-        self._patience = 1
+        self._timeout_factor = 1
         self._failures = 0
         self._warn_after_ms = 0
         self._counting = asyncio.Lock()
@@ -163,7 +163,7 @@ class Output:
                 await feed.saved()
                 if activity.state != "running":
                     activity.succeeded()
-                self._failures, self._patience = 0, 1
+                self._failures, self._timeout_factor = 0, 1
                 await asyncio.sleep(LINGER_S)
                 await feed.wait()
                 continue
@@ -171,20 +171,20 @@ class Output:
             if prefix:
                 for event in events:
                     event.stream_id = prefix + event.stream_id
-            timeout_s = self._patience * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
+            timeout_s = self._timeout_factor * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
             try:
                 refused = await self._deliver(target, events, timeout_s)
             except (Outage, WrongSetup, OSError) as error:
                 # A slow link may be the cause, so the next batch is smaller.
                 self._batch_events = max(1, len(events) // 2)
                 if isinstance(error, TimeoutError):
-                    self._patience = min(MOST_PATIENCE, 2 * self._patience)
+                    self._timeout_factor = min(MAX_TIMEOUT_FACTOR, 2 * self._timeout_factor)
                 await feed.saved()
                 raise
             self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
             await feed.finish(rows, refused)
             activity.succeeded(len(events) - len(refused))
-            self._warn_of(refused)
+            self._log_refusals(refused)
 
     async def _deliver(self, target: Target, events: Sequence[Event], timeout_s: float) -> Mapping[int, str]:
         """Send the events, and return the reason for each refused event by position.
@@ -201,7 +201,7 @@ class Output:
             refused = {events[0].position: str(error)}
         return {position: self._context.activity.safe(reason) for position, reason in refused.items()}
 
-    def _warn_of(self, refused: Mapping[int, str]) -> None:
+    def _log_refusals(self, refused: Mapping[int, str]) -> None:
         if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
             self._warn_after_ms = now_ms + WARN_EVERY_MS
             name, reason = self._context.name, next(iter(refused.values()))

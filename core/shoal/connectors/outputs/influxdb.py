@@ -26,7 +26,7 @@ _FORMS: Final = (
     "write influxdb://USER:PASSWORD@HOST/DATABASE for InfluxDB 1, "
     "or influxdb://TOKEN@HOST?org=ORGANISATION&bucket=BUCKET for InfluxDB 2"
 )
-_ABOUT_POINTS: Final = re.compile(r"partial write|unable to parse|field type conflict|max key length")
+_POINT_ERRORS: Final = re.compile(r"partial write|unable to parse|field type conflict|max key length")
 _TOO_OLD: Final = re.compile(r"partial write: points beyond retention policy dropped=(\d+)$")
 _CONFLICT: Final = re.compile(r'input field "(.*?)" on measurement "(.*?)" is type (\w+), already exists')
 _MAX_CONFLICTS: Final = 16
@@ -133,7 +133,7 @@ class Influxdb:
         except ValueError:
             # The body is not valid JSON: it may be a proxy's HTML page, or a long error that was truncated. Return only
             # a known error phrase from the body.
-            known = _ABOUT_POINTS.search(text.decode(errors="replace"))
+            known = _POINT_ERRORS.search(text.decode(errors="replace"))
             return response.status, known[0] if known else ""
         return response.status, problem.message or problem.error
 
@@ -154,7 +154,7 @@ def failure_of(status: int, message: str) -> Outage | Refused | WrongSetup:
     """
     reason = f"InfluxDB responded with {status}" + (f": {escape_controls(message[:300])}" if message else "")
     # Some releases of InfluxDB 2 report a partial write with the status 500.
-    if status in {413, 422} or (status in {400, 500} and _ABOUT_POINTS.search(message)):
+    if status in {413, 422} or (status in {400, 500} and _POINT_ERRORS.search(message)):
         return Refused(reason)
     if "retention policy not found" in message:
         return WrongSetup(f"{reason}; create the retention policy, or correct rp in the URL")

@@ -13,7 +13,7 @@ import msgspec
 from paho.mqtt.reasoncodes import ReasonCode
 
 from shoal.alarms.notify.attempt import NotDelivered
-from shoal.alarms.notify.mqtt import ABOUT_THE_MESSAGE, CLOSED_ON_PUBLISH, ConnectionEnded
+from shoal.alarms.notify.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionEnded
 from shoal.alarms.notify.targets import parse_server
 from shoal.connectors.definitions import PORTS
 from shoal.connectors.mqtt.link import Link, open_link, remedy_for
@@ -25,7 +25,7 @@ from shoal.types import JSON, Event
 
 _WINDOW: Final = 20
 """The number of unacknowledged messages for a broker that announces no limit."""
-_MOST_LEVELS: Final = 200
+_MAX_TOPIC_LEVELS: Final = 200
 """Mosquitto disconnects a client that publishes to a topic with more levels."""
 _NONCHARACTERS: Final = "".join(chr(plane << 16 | low) for plane in range(17) for low in (0xFFFE, 0xFFFF))
 _NOT_IN_TOPICS: Final = re.compile(f"[+#\0-\x1f\x7f-\x9f\ufdd0-\ufdef{_NONCHARACTERS}]")
@@ -105,7 +105,7 @@ def _problem(topic: str, payload: bytes, link: Link) -> str | None:
     size, limit = topic_bytes + len(payload) + 10, link.limit("MaximumPacketSize", 1 << 28)
     if size > limit:
         return f"the message has {size} bytes, but the broker accepts at most {limit}"
-    if topic.count("/") >= _MOST_LEVELS or topic_bytes > 0xFFFF:
+    if topic.count("/") >= _MAX_TOPIC_LEVELS or topic_bytes > 0xFFFF:
         return "the topic is too long, or has too many levels"
     return None
 
@@ -115,7 +115,7 @@ def _refusal(reason: ReasonCode, topic: str) -> str:
     text = f"the broker refused a message for the topic {topic}: {str(reason).lower()}"
     if str(reason) == "Not authorized":
         raise WrongSetup(f"{text}; allow this user to publish there")
-    if str(reason) not in (*ABOUT_THE_MESSAGE, "Topic name invalid"):
+    if str(reason) not in (*MESSAGE_REFUSALS, "Topic name invalid"):
         raise Outage(text)
     return text
 
@@ -125,7 +125,7 @@ def _as_target_error() -> Iterator[None]:
     try:
         yield
     except NotDelivered as error:
-        if isinstance(error, ConnectionEnded) and str(error.reason) in ABOUT_THE_MESSAGE:
+        if isinstance(error, ConnectionEnded) and str(error.reason) in MESSAGE_REFUSALS:
             raise Refused(str(error)) from None
         remedy = remedy_for(error)
         raise (WrongSetup if remedy else Outage)(f"{error}{remedy}") from None

@@ -22,7 +22,7 @@ from shoal_host.mp.addresses import (
     needs_clock,
     with_addresses,
 )
-from shoal_host.mp.registry import present_or_new_settings, register, revoke_key, rotate_key
+from shoal_host.mp.registry import register, revoke_key, rotate_key, saved_or_new_settings
 from shoal_host.mp.settings import Settings, Wifi, device_names, load_settings, settings_path
 from shoal_host.terminal.exits import ERROR, NOT_FOUND, Failure, one_line
 from shoal_host.terminal.output import note, print_json, print_table
@@ -91,7 +91,7 @@ def provision(
     wifi = None if ssid is None else _wifi(ssid)
     with steps(quiet=True) as step:
         step(f"registering {name}")
-        old = present_or_new_settings(target, mp_dir, name)
+        old = saved_or_new_settings(target, mp_dir, name)
         if wifi and old.wifi:  # no option sets `country` and `wpa3`, so they stay
             wifi = replace(old.wifi, ssid=wifi.ssid, password=wifi.password)
         host = replace(
