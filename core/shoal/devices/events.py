@@ -152,7 +152,7 @@ def writes_of(
 ) -> list[TimedWrite]:
     """Group the drafts into writes, keeping the order of the device's log.
 
-    An event's id is normally derived from its log record. `id_conflicts` lists the streams in which such derived ids are
+    An event's id is normally derived from its log record. `id_conflicts` lists the streams in which such ids are
     already taken. An event for one of these streams gets a new id, and keeps the derived id in its metadata.
     """
 
