@@ -12,14 +12,7 @@ from shoal.base.futures import cancel_and_wait
 from shoal.errors import Unavailable
 from shoal_host.local.children import poll
 from shoal_host.local.cluster_layout import Options, Place, cluster_options
-from shoal_host.local.node import (
-    READY_S,
-    STOP_S,
-    Died,
-    LocalNode,
-    info_of,
-    start_node,
-)
+from shoal_host.local.node import READY_S, STOP_S, Died, LocalNode, info_of, start_node
 from shoal_host.local.own_token import OWN_NAME, OwnToken
 from shoal_host.terminal.output import note
 

@@ -8,54 +8,44 @@ import signal
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
-from shoal.base.futures import cancel_and_wait
 from shoal.errors import ConfigError, ShoalError
-from shoal.system.safe_output import forget_unprinted
-from shoal_host.local.agent import LocalAgent, show_readings
-from shoal_host.local.children import discard
+from shoal_host.local.agent import show_readings
 from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import Place, cluster_options, issue_identities, places_in
+from shoal_host.local.foreground import Foreground
 from shoal_host.local.nats_servers import NatsServer, NatsServers
-from shoal_host.local.node import (
-    LocalNode,
-    require_free,
-    require_unused,
-    url_of,
-)
+from shoal_host.local.node import require_free, require_unused, url_of
 from shoal_host.terminal.browser import open_in_browser
 from shoal_host.terminal.exits import json_document, one_line
 from shoal_host.terminal.output import note, own_name, print_status
-from shoal_host.terminal.signals import ending_signals
 
 _POLL_S: Final = 0.5
 _KEYS: Final = re.compile(r"([kspc])([1-9][0-9]?)")
 
 
-def up_cluster(
-    data_dir: Path,
-    listen: str,
-    count: int,
-    *,
-    jetstream: bool,
-    agent_interval_s: float | None,
-    open_page: bool,
-    on_output: Callable[[str], None],
-    as_json: bool,
-) -> None:
+class UpOptions(NamedTuple):
+    """The options of `shoal up` that apply to one node as to a cluster. Without an interval, no agent runs."""
+
+    agent_interval_s: float | None
+    on_output: Callable[[str], None]
+    open_page: bool
+    as_json: bool
+
+
+def up_cluster(data_dir: Path, listen: str, count: int, options: UpOptions, *, jetstream: bool) -> None:
     """Run `count` nodes until a signal arrives. Raises ConfigError, Died or Unavailable."""
     places = places_in(data_dir, listen, count)
     _require_available(data_dir, places, peer_ports=not jetstream)
     nats = NatsServers.for_nodes(data_dir) if jetstream else None
     if nats is None:
         issue_identities(data_dir / "tls", [place.node_id for place in places])
-    cluster = LocalCluster(places, on_output, nats.node_options if nats else cluster_options)
-    try:
-        asyncio.run(_run(cluster, nats, agent_interval_s, open_page=open_page, as_json=as_json))
-    finally:
-        forget_unprinted()
+    cluster = LocalCluster(places, options.on_output, nats.node_options if nats else cluster_options)
+    foreground = Foreground()
+    foreground.run(_run(foreground, cluster, nats, options))
 
 
 def _require_available(data_dir: Path, places: Sequence[Place], *, peer_ports: bool) -> None:
@@ -76,62 +66,37 @@ def _require_available(data_dir: Path, places: Sequence[Place], *, peer_ports: b
 
 
 async def _run(
-    cluster: LocalCluster,
-    nats: NatsServers | None,
-    agent_interval_s: float | None,
-    *,
-    open_page: bool,
-    as_json: bool,
+    foreground: Foreground, cluster: LocalCluster, nats: NatsServers | None, options: UpOptions
 ) -> None:
-    stop = asyncio.Event()
-
-    def signalled() -> None:
-        if stop.is_set():  # a second Ctrl-C kills the nodes at once
-            cluster.kill_all()
-            if nats is not None:
-                nats.kill()
-        stop.set()
-
-    loop = asyncio.get_running_loop()
-    for number in ending_signals():
-        loop.add_signal_handler(number, signalled)
-    stopping = asyncio.create_task(stop.wait())
-    starting = asyncio.create_task(_start(cluster, nats))
-    extra: list[asyncio.Task[None]] = []
-    agent: LocalAgent | None = None
-    try:
-        await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
-        if not starting.done():
-            return
-        leader = starting.result()
-        others = [node.url for number, node in sorted(cluster.nodes.items()) if number]
-        first = replace(cluster.nodes[0], others=tuple(others))
-        if agent_interval_s is not None:
-            agent = LocalAgent(first, agent_interval_s, discard)
-            await agent.start()
-        servers = nats.servers if nats else []
-        _announce(cluster, servers, leader, as_json=as_json)
-        if open_page:
-            open_in_browser(first.url)
-        extra = _start_tasks(cluster, first, leader, agent, as_json=as_json)
-        extra += [asyncio.create_task(_report_exit(server)) for server in servers]
-        await stopping
-    finally:
-        await cancel_and_wait(starting, *extra)
-        if agent is not None:
-            await agent.stop()
-        await cluster.stop()
-        if nats is not None:
-            await asyncio.to_thread(nats.stop)
+    leader = await _start(foreground, cluster, nats)
+    others = [node.url for number, node in sorted(cluster.nodes.items()) if number]
+    first = replace(cluster.nodes[0], others=tuple(others))
+    if options.agent_interval_s is not None:
+        await foreground.start_agent(first, options.agent_interval_s, options.on_output)
+    servers = nats.servers if nats else []
+    _announce(cluster, servers, leader, as_json=options.as_json)
+    if options.open_page:
+        open_in_browser(first.url)
+    for server in servers:
+        foreground.tasks.start(_report_exit(server))
+    if not options.as_json:
+        foreground.tasks.start(_print_leader_changes(cluster, leader))
+        if options.agent_interval_s is not None:
+            foreground.tasks.start(show_readings(first))
+        if sys.stdin.isatty():
+            foreground.tasks.start(_read_keys(cluster))
+    await asyncio.Future()  # only a signal ends a cluster
 
 
-async def _start(cluster: LocalCluster, nats: NatsServers | None) -> str:
+async def _start(foreground: Foreground, cluster: LocalCluster, nats: NatsServers | None) -> str:
     """Print a progress message, start the nodes, and return the leader. Raises Died or Unavailable."""
     url = url_of(cluster.places[0].listen)
     note(f"starting {len(cluster.places)} nodes, which takes a few seconds; their page will be at {url}")
     if nats is not None:
+        foreground.add(partial(asyncio.to_thread, nats.stop), nats.kill)
         nats.start()
         await asyncio.to_thread(nats.wait_ready)
+    foreground.add(cluster.stop, cluster.kill_all)
     await cluster.start()
     return await cluster.until_led()
 
@@ -140,24 +105,6 @@ async def _report_exit(server: NatsServer) -> None:
     while server.running:  # noqa: ASYNC110 - another process has no event to wait on
         await asyncio.sleep(_POLL_S)
     note(f"shoal: {server.describe_exit()}\nthe nodes continue while two NATS servers run")
-
-
-def _start_tasks(
-    cluster: LocalCluster, first: LocalNode, leader: str, agent: LocalAgent | None, *, as_json: bool
-) -> list[asyncio.Task[None]]:
-    """Start the background tasks, and return them.
-
-    The tasks supervise the board agent, print its measurements, print leader changes, and read the keyboard.
-    """
-    tasks = [] if agent is None else [asyncio.create_task(agent.supervise())]
-    if as_json:
-        return tasks
-    tasks.append(asyncio.create_task(_print_leader_changes(cluster, leader)))
-    if agent is not None:
-        tasks.append(asyncio.create_task(show_readings(first)))
-    if sys.stdin.isatty():
-        tasks.append(asyncio.create_task(_read_keys(cluster)))
-    return tasks
 
 
 async def _print_leader_changes(cluster: LocalCluster, printed: str) -> None:
