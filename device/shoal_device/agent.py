@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import shoal
 from shoal.base.clock import SystemClock
+from shoal.base.futures import cancel_and_wait
 from shoal.base.ids import EventIds, unpack
 from shoal.base.text import escape_controls
 from shoal.errors import ConfigError, ShoalError
@@ -138,9 +139,7 @@ async def run_with(main: Coroutine[Any, Any, None], beside: Coroutine[Any, Any, 
             tasks[1].result()
         await tasks[0]
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -25,7 +25,7 @@ from shoal.http.routes.devices.board_agent import ROUTES
 from shoal.system.durable import write_durably
 from shoal.types import JSON, Limits
 from shoal_device import apps
-from shoal_device.log_reader import read_log
+from shoal_device.logs import read_log
 from shoal_device.paths import BoardPaths
 from shoal_device.updates.service import UpdateService
 from shoal_device.updates.updater import Updater

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import codecs
+import os
 from contextlib import suppress
 from typing import Final
 
+from shoal.firmware.device import LogText
 from shoal_device.paths import BoardPaths
 
 LOG_BYTES: Final = 128 * 1024
@@ -28,3 +31,25 @@ def log_tail(paths: BoardPaths, service: str, size: int = 2048) -> str:
         with suppress(FileNotFoundError):
             content += file.read_bytes()
     return content[-size:].decode(errors="replace")
+
+
+def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
+    """Return the service's log output after `cursor`, while init may be writing and rotating it. Does blocking I/O.
+
+    A cursor consists of an inode number and an offset, because log rotation changes neither.
+    """
+    files: dict[str, bytes] = {}
+    # Read the current file first. If it is rotated between the two reads, it is read twice rather than missed.
+    for path in reversed(paths.logs(service)):
+        with suppress(FileNotFoundError), path.open("rb") as file:
+            files[str(os.fstat(file.fileno()).st_ino)] = file.read()
+    inode, _, offset = (cursor or "").partition(":")
+    content, end, skipped = b"", None, cursor is not None
+    for number, data in reversed(files.items()):
+        content += data
+        if number == inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
+            content, skipped = data[int(offset) :], False
+        end = number, len(data)
+    # Leave an incomplete UTF-8 sequence at the end for the next request.
+    text, used = codecs.utf_8_decode(content, "replace")
+    return LogText(text, None if end is None else f"{end[0]}:{max(0, end[1] - len(content) + used)}", skipped)

@@ -6,6 +6,7 @@ One task fills an `Outbox` and another empties it. Sampling thus continues while
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from random import Random
@@ -26,7 +27,6 @@ from shoal.errors import (
     Unauthorized,
 )
 from shoal.types import ANY_VERSION, NewEvent
-from shoal_device.outbox import Outbox
 from shoal_device.readings import MEASURED, STARTED, Board, measured
 
 FATAL_ERRORS = (InvalidRequest, Unauthorized, Forbidden, NotFound, StreamTombstoned, EventIdReused)
@@ -73,6 +73,52 @@ class Dependencies:
     new_id: Callable[[], str]
     random: Random
     report: Callable[[str], None]
+
+
+class Outbox:
+    """A queue of events. When it exceeds `capacity`, the oldest unsent event is dropped.
+
+    The first event after the gap reports the number of dropped events in its field `measurements_dropped`.
+    A batch stays unchanged until it is acknowledged, because the store deduplicates a retry only if it is identical.
+    """
+
+    def __init__(self, capacity: int, batch_events: int) -> None:
+        if not 0 < batch_events < capacity:
+            raise ValueError(f"a batch ({batch_events}) must be smaller than the capacity ({capacity})")
+        self._capacity = capacity
+        self._batch_events = batch_events
+        self._batch: tuple[NewEvent, ...] = ()
+        self._waiting: deque[NewEvent] = deque()
+        self._dropped = 0
+
+    def __len__(self) -> int:
+        """The number of queued events, including the current batch."""
+        return len(self._batch) + len(self._waiting)
+
+    def put(self, event: NewEvent) -> None:
+        """Hold `event` until it is stored. If the queue is full, the oldest waiting event is dropped."""
+        if len(self) >= self._capacity:
+            self._waiting.popleft()
+            self._dropped += 1
+        self._waiting.append(event)
+
+    def batch(self) -> Sequence[NewEvent]:
+        """The batch to append next, which may be empty. It stays the same until `mark_stored` is called."""
+        if not self._batch:
+            size = min(self._batch_events, len(self._waiting))
+            self._batch = tuple(self._take() for _ in range(size))
+        return self._batch
+
+    def mark_stored(self) -> None:
+        """Remove the current batch from the queue. Call this once the store has acknowledged the batch."""
+        self._batch = ()
+
+    def _take(self) -> NewEvent:
+        event, dropped = self._waiting.popleft(), self._dropped
+        self._dropped = 0
+        if not dropped:
+            return event
+        return msgspec.structs.replace(event, data={**event.data, "measurements_dropped": {"$sum": dropped}})
 
 
 class OccurredAtFallback:
@@ -191,15 +237,14 @@ class Monitor:
         except FATAL_ERRORS:
             raise
         except EventDeleted:  # an earlier attempt stored the batch, which has since been deleted
-            self._outbox.mark_stored()
             self._succeeded()
         except ShoalError as error:
             await self._wait_after(error)
         else:
-            self._outbox.mark_stored()
             self._succeeded()
 
     def _succeeded(self) -> None:
+        self._outbox.mark_stored()
         if self._failures:
             self._dependencies.report("the store accepts readings again")
         self._failures = 0

@@ -63,7 +63,7 @@ class Gate:
         return None
 
     async def why_unreadable(self, firmware: Firmware | None, running: Firmware) -> str | None:
-        """Return why `firmware` could not read the store's data, or None if no obstacle is known.
+        """Return why `firmware` could not read the store's data, or None if no reason is known.
 
         Also returns None if the store does not respond, so that an update can repair a broken store.
         """

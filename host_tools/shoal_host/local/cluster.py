@@ -18,14 +18,12 @@ from shoal_host.terminal.output import note
 
 _POLL_S: Final = 0.1
 
-OnOutput = Callable[[str], None]
-
 
 class LocalCluster:
     """The nodes of one cluster. A node that exits unexpectedly stays down until it is restarted."""
 
     def __init__(
-        self, places: Sequence[Place], on_output: OnOutput, options: Options = cluster_options
+        self, places: Sequence[Place], on_output: Callable[[str], None], options: Options = cluster_options
     ) -> None:
         self.places = places
         self._on_output = on_output

@@ -200,9 +200,8 @@ async def _info_when_ok(url: str, token: OwnToken, path: str) -> dict[str, Any]:
     used = token.text
     async with _session(used) as session:
         await poll(partial(is_ok, session, url + path))
-    await asyncio.to_thread(
-        token.renew
-    )  # A new node may have learned from its cluster that tokens are required.
+    # A new node may have learned from its cluster that tokens are required.
+    await asyncio.to_thread(token.renew)
     async with _session(token.text) as session:
         if token.text != used:
             with suppress(TimeoutError):

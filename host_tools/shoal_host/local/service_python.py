@@ -37,11 +37,11 @@ def this_installation() -> Installation:
 
 def require_usable(installation: Installation) -> None:
     """Raise Failure, with the commands for a usable installation, if the services could not run `installation`."""
-    if obstacle := next(_obstacles(installation), None):
+    if problem := next(_problems(installation), None):
         # Without --clear, venv would keep its link to a Python that the service cannot read.
         clear = " --clear" if installation.python.is_relative_to("/opt/shoal") else ""
         raise Failure(
-            f"the service could not run this installation of shoal: {obstacle}. Install shoal into /opt/shoal. "
+            f"the service could not run this installation of shoal: {problem}. Install shoal into /opt/shoal. "
             f"In a clone of its repository, run: sudo /usr/bin/python3 -m venv{clear} /opt/shoal "
             "&& sudo /opt/shoal/bin/pip install --constraint constraints.txt '.[host]' "
             "&& sudo chmod -R a+rX /opt/shoal && sudo /opt/shoal/bin/shoal service install",
@@ -49,7 +49,7 @@ def require_usable(installation: Installation) -> None:
         )
 
 
-def _obstacles(installation: Installation) -> Iterator[str]:
+def _problems(installation: Installation) -> Iterator[str]:
     for program in (installation.python, installation.shoald):
         if not re.fullmatch(r"[\w/.+@-]+", str(program)):
             yield f"the path {program} has a space or another special character"

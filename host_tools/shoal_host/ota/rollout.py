@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 import shoal
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import ShoalError, Unavailable, WrongExpectedVersion
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.status import CLEAN_EXIT
@@ -80,8 +81,7 @@ class _Rollout:
                 else:
                     return work.result()
             finally:
-                work.cancel()
-                await asyncio.gather(work, return_exceptions=True)
+                await cancel_and_wait(work)
         found, _ = await read_plan(self.store)
         what = found.state if found is not None and found.state in {"paused", "aborted"} else "taken over"
         raise Failure(f"the rollout was {what} by another command: see `shoal ota status`", CONFLICT)

@@ -54,15 +54,13 @@ def make_cards(image: Path, cards: list[Path]) -> None:
 
 def advertise(card: Path, port: int) -> None:
     """Configure a cluster member's card to advertise the forwarded host port `port`. Raises Failure."""
+    block = card_layout().blocks["provisioning"]
     try:
-        settings = read_record(CardFile(card), card_layout().blocks["provisioning"], Provisioning)
+        settings = read_record(CardFile(card), block, Provisioning)
     except ValueError as error:
         raise Failure(f"{card} is damaged ({error}): remove {card.parent} to start again", USAGE) from error
     if settings is not None and settings.shoald.get("mode") == "cluster":
         shoald = settings.shoald | {"advertise": f"127.0.0.1:{port}"}
-        _write(card, "provisioning", msgspec.structs.replace(settings, shoald=shoald))
-
-
-def _write(card: Path, block_name: str, record: msgspec.Struct) -> None:
-    block = card_layout().blocks[block_name]
-    CardFile(card).write(block.offset, encode_record(record, block))
+        CardFile(card).write(
+            block.offset, encode_record(msgspec.structs.replace(settings, shoald=shoald), block)
+        )

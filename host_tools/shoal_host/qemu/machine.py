@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, Self
 
 from shoal_host.image.programs import require, run
 from shoal_host.image.sources import card_layout
-from shoal_host.local import die_with_parent
+from shoal_host.local.children import tied_to_parent
 from shoal_host.terminal.exits import Failure
 
 EMULATED_BOARD: Final = "qemu-virt-arm64"
@@ -65,16 +63,7 @@ class Machine:
         command = [_QEMU, *arguments, "-accel", "tcg,thread=multi", "-nodefaults", "-display", "none"]
         with self.console.open("wb") as console:
             self._process = subprocess.Popen(
-                [
-                    sys.executable,
-                    "-I",
-                    die_with_parent.__file__,
-                    str(os.getpid()),
-                    "/usr/bin/env",
-                    *command,
-                    "-serial",
-                    "stdio",
-                ],
+                tied_to_parent("/usr/bin/env", *command, "-serial", "stdio"),
                 cwd=card.parent,
                 stdin=subprocess.DEVNULL,
                 stdout=console,

@@ -31,9 +31,9 @@ from shoal_device.monitor import (
     Dependencies,
     Monitor,
     OccurredAtFallback,
+    Outbox,
     Settings,
 )
-from shoal_device.outbox import Outbox
 from shoal_device.readings import PsutilBoard, Reading, Space, measured
 
 READING = Reading(

@@ -9,8 +9,7 @@ import pytest
 from shoal.errors import BodyTooLarge, DiskFull, InvalidRequest
 from shoal.firmware.device import Upload
 from shoal_device import apps
-from shoal_device.log_reader import read_log
-from shoal_device.logs import LOG_BYTES, append_log
+from shoal_device.logs import LOG_BYTES, append_log, read_log
 from shoal_device.uploads import Uploads
 from shoal_host.admin.app_archive import pack
 from shoal_host.terminal.exits import Failure
