@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from shoal.firmware.delta import HEADER, MAGIC, PATCH, Header, apply_delta, delta_target
 from shoal.firmware.layout import MIB
 from shoal_host.image.card_image import sha256_of
-from shoal_host.image.deltas import KEPT_VERSIONS, make_delta, remember_version
+from shoal_host.image.deltas import KEPT_VERSIONS, cache_delta_base, make_delta
 from shoal_host.image.keys import create_keys
 from shoal_host.image.programs import run
 from tests.support.fixtures.bundles import BOOT, ROOT, small_bundle, small_image
@@ -30,8 +30,8 @@ def _own_directory(tmp_path, monkeypatch):
 
 def delta_between(old: bytes, new: bytes) -> bytes:
     """Returns the delta between two builds. Both have the same version, as builds without `--version` do."""
-    remember_version(small_image(Path("old.img"), KEYS, root=old))
-    remember_version(small_bundle(BUNDLE, KEYS, root=new).with_suffix(".img"))
+    cache_delta_base(small_image(Path("old.img"), KEYS, root=old))
+    cache_delta_base(small_bundle(BUNDLE, KEYS, root=new).with_suffix(".img"))
     assert make_delta(BUNDLE, "1", DELTA)
     return DELTA.read_bytes()
 
@@ -86,6 +86,6 @@ def test_a_patch_that_unpacks_to_a_hundred_gigabytes_is_cut_off():
 def test_only_the_latest_versions_of_the_same_board_are_known():
     releases = [replace(RELEASE, version=str(number)) for number in (*range(KEPT_VERSIONS), 0, KEPT_VERSIONS)]
     for release in (*releases, replace(RELEASE, board="rpi4")):
-        remember_version(small_image(Path("old.img"), KEYS, release))
+        cache_delta_base(small_image(Path("old.img"), KEYS, release))
     small_bundle(BUNDLE, KEYS)
     assert [make_delta(BUNDLE, version, DELTA) for version in "012"] == [True, False, True]

@@ -22,7 +22,7 @@ from shoal import ANY_VERSION, NewEvent
 from shoal.errors import Unavailable
 from shoal.firmware.status import ServiceStatus
 from shoal.security.tokens import TokenFile
-from shoal_host.image.deltas import remember_version
+from shoal_host.image.deltas import cache_delta_base
 from shoal_host.image.keys import create_keys
 from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
 from tests.support.fixtures.bundles import small_bundle
@@ -97,7 +97,7 @@ def bundles(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Path
     made = {name: small_bundle(directory / f"{name}.raucb", keys, each) for name, each in releases.items()}
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(directory))
-        remember_version(directory / "1.img")
+        cache_delta_base(directory / "1.img")
         yield made
 
 

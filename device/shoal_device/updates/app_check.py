@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from shoal.firmware.status import CLEAN_EXIT, ServiceStatus
-from shoal_device.updates.record import AppState, Objection
+from shoal_device.updates.record import AppState, FailedCheck
 
 FIRST_RUN_S: Final = 20
 """How long a program has to run after the boot. On a slow board, even a failing import takes many seconds."""
@@ -34,21 +34,21 @@ class AppCheck:
             return "running"
         return "finishing" if service.last_exit == CLEAN_EXIT else "stopped"
 
-    def examine(self, before: AppState) -> Objection | None:
+    def examine(self, before: AppState) -> FailedCheck | None:
         """Return a reason not to keep the running firmware, or None.
 
         The objection never bans the firmware, because the cause may be a loose sensor or the program itself.
         """
         service = self._service
         if service is None:
-            return Objection("Your program has not been started.", own_fault=False)
+            return FailedCheck("Your program has not been started.", own_fault=False)
         if service.last_exit == CLEAN_EXIT and before != "running":
             return None
         if self._has_run(service, FIRST_RUN_S if service.last_exit is None else LATER_RUN_S):
             return None
         if service.last_exit is None:
-            return Objection("Your program has to keep running.", own_fault=False)
-        return Objection(
+            return FailedCheck("Your program has to keep running.", own_fault=False)
+        return FailedCheck(
             f"Your program does not keep running ({service.last_exit}). "
             "To update anyway, use --ignore-app, and then `shoal app push`.",
             own_fault=False,

@@ -12,7 +12,7 @@ from shoal.client.http_request import Outgoing
 from shoal.errors import DiskFull, ShoalError, StreamTombstoned, Unavailable
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware
-from shoal_device.updates.record import Contacts, Objection
+from shoal_device.updates.record import Connectivity, FailedCheck
 
 
 class Gate:
@@ -21,43 +21,45 @@ class Gate:
     def __init__(self, send: Callable[[Outgoing], Awaitable[Any]]) -> None:
         self._send = send
 
-    async def contacts(self, system: SystemStatus) -> Contacts:
+    async def connectivity(self, system: SystemStatus) -> Connectivity:
         """Return the board's connectivity. If the store does not respond, report no peers instead of raising."""
         try:
-            return _contacts(system, await self._send(Outgoing("GET", "/v1/cluster")))
+            return _connectivity(system, await self._send(Outgoing("GET", "/v1/cluster")))
         except ShoalError:
-            return Contacts(network=_has_network(system))
+            return Connectivity(network=_has_network(system))
 
-    async def examine(self, system: SystemStatus, before: Contacts) -> Objection | None:
+    async def examine(self, system: SystemStatus, before: Connectivity) -> FailedCheck | None:
         """Return a reason not to keep the running firmware, or None.
 
         Faults of the firmware itself are checked before external causes, such as a missing network.
         """
         if not system.store_ready:
-            return Objection(
+            return FailedCheck(
                 " ".join(("The store is not ready.", *system.problems)), own_fault=system.data == "ok"
             )
         try:
             cluster = await self._send(Outgoing("GET", "/v1/cluster"))
         except ShoalError as error:
-            return Objection(f"The store does not respond: {error}", own_fault=True)
-        now = _contacts(system, cluster)
+            return FailedCheck(f"The store does not respond: {error}", own_fault=True)
+        now = _connectivity(system, cluster)
         if before.network and not now.network:
-            return Objection("The board has no network address.", own_fault=False)
+            return FailedCheck("The board has no network address.", own_fault=False)
         if missing := (before.peers & {member["id"] for member in cluster["members"]}) - now.peers:
-            return Objection(f"The board has no contact with {', '.join(sorted(missing))}.", own_fault=False)
+            return FailedCheck(
+                f"The board has no contact with {', '.join(sorted(missing))}.", own_fault=False
+            )
         if cluster["role"] == "witness" or not (before.quorum or now.quorum):
             return None
         return await self._examine_writing(system, alone=len(cluster["members"]) == 1)
 
-    async def _examine_writing(self, system: SystemStatus, *, alone: bool) -> Objection | None:
+    async def _examine_writing(self, system: SystemStatus, *, alone: bool) -> FailedCheck | None:
         try:
             # A refusal because the stream was deleted still shows that the store works.
             with suppress(StreamTombstoned):
                 await self._append_and_read(system)
         except ShoalError as error:
             outside = isinstance(error, DiskFull) or (isinstance(error, Unavailable) and not alone)
-            return Objection(
+            return FailedCheck(
                 f"The store cannot append an event and read it back: {error}", own_fault=not outside
             )
         return None
@@ -96,8 +98,8 @@ def _has_network(system: SystemStatus) -> bool:
     return any(not address.startswith("169.254.") for address in system.addresses)
 
 
-def _contacts(system: SystemStatus, cluster: Any) -> Contacts:
+def _connectivity(system: SystemStatus, cluster: Any) -> Connectivity:
     peers = frozenset(member["id"] for member in cluster["members"] if member["alive"]) - {cluster["node_id"]}
-    return Contacts(
+    return Connectivity(
         _has_network(system), peers, cluster["leader"] is not None and cluster["quorum"]["margin"] >= 0
     )

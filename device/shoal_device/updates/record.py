@@ -18,7 +18,7 @@ The state is `unknown` if the previous firmware did not record it.
 """
 
 
-class Contacts(msgspec.Struct, frozen=True):
+class Connectivity(msgspec.Struct, frozen=True):
     """A board's connectivity. A new version only has to regain the connectivity that the old version had."""
 
     network: bool = False
@@ -26,7 +26,7 @@ class Contacts(msgspec.Struct, frozen=True):
     quorum: bool = False
 
 
-class Objection(msgspec.Struct, frozen=True):
+class FailedCheck(msgspec.Struct, frozen=True):
     """A reason not to keep the firmware on trial. `own_fault` is false if the cause may lie outside the firmware."""
 
     reason: str
@@ -41,9 +41,9 @@ class Pending(msgspec.Struct, frozen=True):
     firmware: Firmware
     stage: Literal["writing", "written", "restarting"]
     boot_id: str = ""
-    contacts: Contacts = Contacts()
+    contacts: Connectivity = Connectivity()
     last_crash: CrashNote | None = None
-    objection: Objection | None = None
+    objection: FailedCheck | None = None
     app: AppState = "unknown"
 
 

@@ -12,7 +12,7 @@ from shoal.firmware.layout import Slot
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import Firmware, Phase, UpdateFailure, UpdateStatus
 from shoal_device.slots.selector import SlotSelector
-from shoal_device.updates.record import AppState, Contacts, Objection, Pending, UpdateRecord
+from shoal_device.updates.record import AppState, Connectivity, FailedCheck, Pending, UpdateRecord
 
 KEPT_FAILURES: Final = 10
 KEPT_BANS: Final = 100
@@ -56,9 +56,9 @@ class UpdateSteps:
         if pending.slot == self._system.slot:
             self.confirm()
         elif pending.stage == "writing":
-            self._fail(pending, Objection("The installation was interrupted.", own_fault=False))
+            self._fail(pending, FailedCheck("The installation was interrupted.", own_fault=False))
         elif pending.stage == "restarting" and pending.boot_id != self._system.boot_id:
-            self._fail(pending, pending.objection or self._explain_fall_back(pending))
+            self._fail(pending, pending.objection or self._explain_fallback(pending))
 
     def admit(self, sha256: str, *, force: bool) -> None:
         """Raises InvalidRequest or AlreadyExists if this bundle must not be installed now."""
@@ -87,7 +87,7 @@ class UpdateSteps:
         try:
             fill(pending.slot)
         except OSError as error:
-            self._fail(pending, Objection(f"The slot could not be written: {error}", own_fault=False))
+            self._fail(pending, FailedCheck(f"The slot could not be written: {error}", own_fault=False))
             return False
         self._store(replace(self.record, pending=replace(pending, stage="written")))
         return True
@@ -101,7 +101,7 @@ class UpdateSteps:
             )
         self._store(replace(self.record, pending=Pending(self._other, previous, "written")))
 
-    def prepare_restart(self, contacts: Contacts, app: AppState = "unknown") -> str:
+    def prepare_restart(self, contacts: Connectivity, app: AppState = "unknown") -> str:
         """Schedule a trial boot of the newly installed version, if any. Returns the argument for the reboot call."""
         pending, system = self.record.pending, self._system
         if pending is None or self._phase() != "installed":
@@ -127,7 +127,7 @@ class UpdateSteps:
         self._store(replace(record, working=working, pending=None, banned=banned))
         self.on_trial = False
 
-    def give_up(self, objection: Objection) -> None:
+    def record_failed_trial(self, objection: FailedCheck) -> None:
         """Record why the trial failed, so that the previous version can report it after the restart."""
         if self.record.pending is not None:
             self._store(replace(self.record, pending=replace(self.record.pending, objection=objection)))
@@ -135,7 +135,7 @@ class UpdateSteps:
     def discard(self, reason: str) -> None:
         """Record the newly installed version as failed, without booting it."""
         if self.record.pending is not None:
-            self._fail(self.record.pending, Objection(reason, own_fault=False))
+            self._fail(self.record.pending, FailedCheck(reason, own_fault=False))
 
     def _phase(self) -> Phase:
         pending = self.record.pending
@@ -151,19 +151,19 @@ class UpdateSteps:
             return record.pending.firmware
         return record.working.get(slot, Firmware(release.version, release.feature_level))
 
-    def _explain_fall_back(self, pending: Pending) -> Objection:
+    def _explain_fallback(self, pending: Pending) -> FailedCheck:
         for crash in reversed(self._system.crashes):
             if crash == pending.last_crash:
                 break
             if crash.slot == pending.slot:
-                return Objection(crash.reason, own_fault=crash.data == "ok", log=crash.log)
+                return FailedCheck(crash.reason, own_fault=crash.data == "ok", log=crash.log)
         # A kernel that fails to boot looks like a power cut. Blame the firmware only if this happens repeatedly.
         before = sum(
             (each.firmware, each.reason) == (pending.firmware, _UNEXPLAINED) for each in self.record.failures
         )
-        return Objection(_UNEXPLAINED, own_fault=before + 1 >= UNEXPLAINED_TRIES)
+        return FailedCheck(_UNEXPLAINED, own_fault=before + 1 >= UNEXPLAINED_TRIES)
 
-    def _fail(self, pending: Pending, objection: Objection) -> None:
+    def _fail(self, pending: Pending, objection: FailedCheck) -> None:
         record, firmware = self.record, pending.firmware
         number, booted = (
             record.failures[-1].number + 1 if record.failures else 1,

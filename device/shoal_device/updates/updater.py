@@ -22,7 +22,7 @@ from shoal_device.slots.selector import SlotSelector
 from shoal_device.updates.app_check import AppCheck
 from shoal_device.updates.engine import UpdateEngine
 from shoal_device.updates.gate import Gate
-from shoal_device.updates.record import Contacts, Objection, Pending, UpdateRecord
+from shoal_device.updates.record import Connectivity, FailedCheck, Pending, UpdateRecord
 from shoal_device.updates.steps import UpdateSteps
 
 STEADY_S: Final = 10
@@ -99,7 +99,7 @@ class Updater:
         """Restart the board, into the pending version if there is one."""
         async with self._exclusive():
             if self._steps.on_trial:
-                await self._fall_back(Objection("The board was restarted on request.", own_fault=False))
+                await self._fall_back(FailedCheck("The board was restarted on request.", own_fault=False))
             else:
                 await self._restart(system)
 
@@ -121,7 +121,7 @@ class Updater:
             if reason := await self._why_unreadable(self.status().previous):
                 raise InvalidRequest(reason)
             if self._steps.on_trial:
-                await self._fall_back(Objection("The update was rolled back on request.", own_fault=False))
+                await self._fall_back(FailedCheck("The update was rolled back on request.", own_fault=False))
             else:
                 await asyncio.to_thread(self._steps.choose_previous)
                 await self._restart(system)
@@ -162,7 +162,7 @@ class Updater:
 
     async def _evaluate_trial(self, system: SystemStatus, uptime_s: float) -> None:
         pending, store = self._steps.record.pending, system.services.get("store")
-        before = Contacts() if pending is None else pending.contacts
+        before = Connectivity() if pending is None else pending.contacts
         objection = await self._gate.examine(system, before) or await self._examine_engine()
         culprit = "store"
         if objection is None:
@@ -182,17 +182,17 @@ class Updater:
             log = await asyncio.to_thread(log_tail, self._paths, culprit)
             await self._fall_back(msgspec.structs.replace(objection, log=log))
 
-    async def _examine_engine(self) -> Objection | None:
+    async def _examine_engine(self) -> FailedCheck | None:
         """Object to the running firmware if it cannot install updates, since it could then never be replaced."""
         if not self._engine_works:
             try:
                 await asyncio.to_thread(self._engine.check)
             except OSError as error:
-                return Objection(f"This version could not install further updates: {error}", own_fault=True)
+                return FailedCheck(f"This version could not install further updates: {error}", own_fault=True)
             self._engine_works = True
         return None
 
-    async def _examine_app(self, system: SystemStatus) -> Objection | None:
+    async def _examine_app(self, system: SystemStatus) -> FailedCheck | None:
         """Object if the user's program worked before the update, or may have, and does not work now."""
         installed = "app" in system.services or await asyncio.to_thread(self._paths.current_app.exists)
         return self._app.examine(self._app_before) if installed and self._app_before != "stopped" else None
@@ -204,17 +204,18 @@ class Updater:
         await asyncio.to_thread(self._steps.confirm)
         self._waiting_for = ""
 
-    async def _fall_back(self, objection: Objection) -> None:
+    async def _fall_back(self, objection: FailedCheck) -> None:
         try:
-            await asyncio.to_thread(self._steps.give_up, objection)
-        finally:  # roll back even if `give_up` fails, since the new firmware may have caused that failure too
+            await asyncio.to_thread(self._steps.record_failed_trial, objection)
+        finally:
+            # Roll back even if recording fails, since the new firmware may have caused that failure too.
             await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:
         if reason := await self._why_unreadable(self.status().pending):
             await asyncio.to_thread(self._steps.discard, reason)
             raise InvalidRequest(reason)
-        contacts, app = await self._gate.contacts(system), self._app.state(system.services.get("app"))
+        contacts, app = await self._gate.connectivity(system), self._app.state(system.services.get("app"))
         await self._request_restart(await asyncio.to_thread(self._steps.prepare_restart, contacts, app))
 
     async def _request_restart(self, argument: str) -> None:

@@ -20,7 +20,7 @@ from shoal_host.cards.settings_file import as_config_error, read_small_file
 from shoal_host.cards.sudo import give_to_caller
 
 
-class MadeCard(msgspec.Struct, frozen=True):
+class InventoryEntry(msgspec.Struct, frozen=True):
     """How a card was provisioned. The inventory keeps these facts because they cannot be read from a booted card."""
 
     https: bool
@@ -31,7 +31,7 @@ class Inventory(msgspec.Struct, frozen=True):
     """The content of `cards.json`. The founders are the boards that bootstrap the cluster at their first start."""
 
     founders: tuple[str, ...] = ()
-    cards: dict[str, MadeCard] = {}
+    cards: dict[str, InventoryEntry] = {}
 
 
 class ClusterKeys:
@@ -66,7 +66,7 @@ class ClusterKeys:
         with as_config_error(str(file)):
             return msgspec.json.decode(file.read_bytes(), type=Inventory) if file.exists() else Inventory()
 
-    def remember(self, change: Inventory, *, forget_others: bool) -> None:
+    def update_inventory(self, change: Inventory, *, forget_others: bool) -> None:
         """Merge the cards of `change` into the inventory, and replace the list of boards that bootstrap the cluster.
 
         With `forget_others`, drop the cards that are not in `change`.

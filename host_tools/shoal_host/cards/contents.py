@@ -12,13 +12,13 @@ from shoal.firmware.layout import EXTENDED_PARTITION, MIB, SECTOR, Layout
 from shoal_host.image.card_image import read_extent, read_manifest
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
-Pieces = dict[int, bytes]
+Sectors = dict[int, bytes]
 """Maps a byte offset on the card to the data to write there. The data is a whole number of sectors."""
 
 _FIRST_SECTORS: Final = struct.Struct("<446x" + "8xI4x" * 4 + "2x")
 
 
-def image_pieces(layout: Layout, image: Path) -> Pieces:
+def image_pieces(layout: Layout, image: Path) -> Sectors:
     """Return the sectors that turn any card, new or used, into a copy of `image`. Raises Failure, OSError."""
     manifest, card = read_manifest(layout, image), CardFile(image)
     if has_booted(layout, card):
@@ -43,9 +43,9 @@ def has_booted(layout: Layout, card: Card) -> bool:
     return not card.read(layout.blocks["first-boot"].offset, SECTOR).startswith(FIRST_BOOT)
 
 
-def partition_tables(layout: Layout, card: Card, name: Path) -> Pieces:
+def partition_tables(layout: Layout, card: Card, name: Path) -> Sectors:
     """Read the MBR and the logical partitions' tables. Raises OSError, or Failure if they differ from `layout`."""
-    tables: Pieces = {}
+    tables: Sectors = {}
     damaged = Failure(
         f"the partition table of {name} is missing or damaged: build or flash it again", DAMAGED
     )

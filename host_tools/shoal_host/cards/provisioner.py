@@ -18,8 +18,8 @@ from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, stor
 from shoal.security.identity import own_hosts
 from shoal.system.durable import locked
 from shoal_host.cards.board_settings import HTTPS_FILES, given_files, given_store_settings, system_settings
-from shoal_host.cards.cluster_keys import ClusterKeys, Inventory, MadeCard
-from shoal_host.cards.contents import Pieces
+from shoal_host.cards.cluster_keys import ClusterKeys, Inventory, InventoryEntry
+from shoal_host.cards.contents import Sectors
 from shoal_host.cards.settings_file import BoardTable, SettingsFile, as_config_error, suggestion
 from shoal_host.cards.sudo import expand_home
 from shoal_host.image.sources import card_layout
@@ -33,7 +33,7 @@ class BoardRecords(NamedTuple):
     url: str
     ca_file: Path | None
 
-    def pieces(self) -> Pieces:
+    def pieces(self) -> Sectors:
         """Return the encoded records, keyed by their offsets on the card, in the order in which to write them.
 
         The credentials come first, so that an interrupted write cannot leave a card that looks provisioned but has no
@@ -125,8 +125,8 @@ class Provisioner:
         """Record in the inventory that a card has been written."""
         name = records.provisioning.node_id
         earlier = self._made[name].join_token_sha256 if name in self._made else ""
-        card = MadeCard(self._file.https, _join_token_hash(records) or earlier)
-        self.keys.remember(Inventory(self._founders, {name: card}), forget_others=self._starts_over)
+        card = InventoryEntry(self._file.https, _join_token_hash(records) or earlier)
+        self.keys.update_inventory(Inventory(self._founders, {name: card}), forget_others=self._starts_over)
         self._starts_over = False
 
     def _checked(self, board: BoardTable, bootstrap_expect: object) -> BoardRecords:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from shoal.firmware.layout import ERASE_BLOCK, MIB, SECTOR
-from shoal_host.cards.contents import Pieces
+from shoal_host.cards.contents import Sectors
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure
 
 _GPT_BYTES: Final = 34 * SECTOR
@@ -38,7 +38,7 @@ def check_size(size: int, image_size: int) -> None:
         )
 
 
-def write_card(target: Target, pieces: Pieces, nonce: bytes, advance: Callable[[int], None]) -> None:
+def write_card(target: Target, pieces: Sectors, nonce: bytes, advance: Callable[[int], None]) -> None:
     """Overwrite a card with `pieces`, and verify the result. Raises Failure.
 
     `nonce` is a few random bytes for the capacity check. `advance` is called with a byte count after each chunk is
@@ -57,7 +57,7 @@ def write_card(target: Target, pieces: Pieces, nonce: bytes, advance: Callable[[
     write_verified(target, {0: pieces[0]}, advance)
 
 
-def write_verified(target: Target, pieces: Pieces, advance: Callable[[int], None] = lambda _: None) -> None:
+def write_verified(target: Target, pieces: Sectors, advance: Callable[[int], None] = lambda _: None) -> None:
     """Write all pieces, sync, and then read the pieces back to verify them. Raises Failure."""
     chunks = [
         (offset + start, memoryview(content)[start : start + ERASE_BLOCK])

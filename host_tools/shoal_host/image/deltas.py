@@ -24,7 +24,7 @@ KEPT_VERSIONS: Final = 8
 _SAMPLE_BYTES: Final = 64
 
 
-def remember_version(image: Path) -> None:
+def cache_delta_base(image: Path) -> None:
     """Cache an image's boot and root file systems as a base for future deltas. Raises Failure, OSError."""
     manifest = read_manifest(card_layout(), image)
     extents = slot_extents(manifest)

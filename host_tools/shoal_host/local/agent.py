@@ -14,7 +14,7 @@ from typing import Final
 from shoal.errors import ConfigError, ShoalError, Unauthorized
 from shoal.types import CaughtUp, Event, EventFilter
 from shoal_host.local.children import Child
-from shoal_host.local.node import STOP_S, Died, LocalNode, until_admitted
+from shoal_host.local.node import STOP_S, Died, LocalNode, wait_token_accepted
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note, print_status
 from shoal_host.terminal.reading_line import reading_line
@@ -46,7 +46,7 @@ class LocalAgent:
         try:
             await asyncio.to_thread(admin.renew)
             async with asyncio.timeout(_RETENTION_S):
-                await until_admitted(replace(self._node, token=admin))
+                await wait_token_accepted(replace(self._node, token=admin))
                 child = await self._spawn(admin.text, "--retention-only")
                 if await child.ended():
                     note(f"shoal: {one_line(' '.join(child.last_lines))}")
@@ -123,5 +123,5 @@ async def _renewed(node: LocalNode, used: str | None) -> bool:
         note(f"shoal: {one_line(str(error))}")
     if node.token.text == used:
         return False
-    await until_admitted(node)
+    await wait_token_accepted(node)
     return True

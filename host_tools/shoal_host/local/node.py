@@ -165,7 +165,7 @@ async def info_of(node: LocalNode) -> dict[str, Any] | None:
     return None
 
 
-async def until_admitted(node: LocalNode) -> None:
+async def wait_token_accepted(node: LocalNode) -> None:
     """Wait until every responding node accepts `node.token`. Nodes reload their tokens a few times a second."""
     import aiohttp
 

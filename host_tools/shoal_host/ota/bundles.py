@@ -14,7 +14,7 @@ from shoal.firmware.update import Firmware
 from shoal_host.admin.device_client import DeviceClient
 from shoal_host.image.card_image import sha256_of
 from shoal_host.image.deltas import make_delta
-from shoal_host.ota.waiting import Narrator
+from shoal_host.ota.waiting import ProgressLog
 from shoal_host.terminal.exits import USAGE, Failure
 from shoal_host.terminal.progress import LongWork
 
@@ -46,9 +46,9 @@ def open_bundle(path: Path) -> BundleFile:
 class Sender:
     """Sends bundles to one board, and counts the bytes."""
 
-    def __init__(self, client: DeviceClient, narrator: Narrator) -> None:
+    def __init__(self, client: DeviceClient, progress_log: ProgressLog) -> None:
         self._client = client
-        self._narrator = narrator
+        self._progress_log = progress_log
         self.sent_bytes = 0
 
     async def send(self, bundle: BundleFile, running_version: str) -> None:
@@ -58,7 +58,7 @@ class Sender:
         try:
             await self._send_delta(bundle, running_version)
         except (ShoalError, OSError) as error:
-            self._narrator.report(f"the delta failed: {error}")
+            self._progress_log.report(f"the delta failed: {error}")
         if not await self._has(bundle):
             await self._upload("the whole bundle", bundle.path)
 
@@ -71,14 +71,14 @@ class Sender:
             delta = Path(directory.name, "delta")
             if await asyncio.to_thread(make_delta, bundle.path, running_version, delta):
                 sha256 = await self._upload(f"a delta against version {running_version}", delta)
-                self._narrator.report("applying the delta")
+                self._progress_log.report("applying the delta")
                 await self._client.change("POST", "/deltas", Install(sha256))
         finally:
             await asyncio.to_thread(directory.cleanup)
 
     async def _upload(self, what: str, file: Path) -> str:
         size = (await asyncio.to_thread(file.stat)).st_size
-        self._narrator.report(f"sending {what}, {size:,} bytes")
+        self._progress_log.report(f"sending {what}, {size:,} bytes")
         begun = False
 
         def progress(received: int, _total: int) -> None:

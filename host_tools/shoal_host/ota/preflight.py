@@ -9,7 +9,7 @@ from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware
 from shoal_host.ota.board import app_is_failing, update_of
 from shoal_host.ota.bundles import BundleFile
-from shoal_host.ota.waiting import Narrator
+from shoal_host.ota.waiting import ProgressLog
 from shoal_host.terminal.exits import USAGE, Failure
 
 # Bundles up to this feature level do not name their Python. Those that were built from Debian all have the same one.
@@ -32,7 +32,7 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
         name, change = status.system.name, f"Python changes from {status.python} to {python}"
         if status.compiled_packages is None:
             remedy = "run `shoal app push` again after the update" if ignore_app else _REMEDY
-            Narrator(name).report(
+            ProgressLog(name).report(
                 f"{change}, and this board cannot tell whether its program has compiled packages. If so, {remedy}."
             )
         elif stale := sorted(
@@ -40,7 +40,7 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
         ):
             problem = f"{change}, so these compiled packages of the program will not load: {', '.join(stale)}"
             if ignore_app or app_is_failing(status):
-                Narrator(name).report(f"{problem}. Run `shoal app push` again after the update.")
+                ProgressLog(name).report(f"{problem}. Run `shoal app push` again after the update.")
             else:
                 refused.append(f"On {name}, {problem}.")
     if refused:

@@ -23,12 +23,12 @@ from shoal.firmware.status import CLEAN_EXIT
 from shoal.store.api import Store
 from shoal_host.admin.cluster_client import ClusterClient, open_cluster, views
 from shoal_host.arguments.options import Target
-from shoal_host.ota.board import Board, excuse_app, failure_count, require_no_failure, update_of
+from shoal_host.ota.board import Board, failure_count, require_no_failure, skip_app_check, update_of
 from shoal_host.ota.goals import Goal
 from shoal_host.ota.plan import Plan, Restart, claim, read_plan, write_plan
 from shoal_host.ota.planner import Step, in_order, next_step, problems
 from shoal_host.ota.survey import Survey, survey, transfer_leadership
-from shoal_host.ota.waiting import OUTCOME_S, Narrator, polls
+from shoal_host.ota.waiting import OUTCOME_S, ProgressLog, polls
 from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, Failure
 
 _REREAD_S: Final = 2
@@ -68,7 +68,7 @@ class _Rollout:
     watch_s: float
     plan: Plan
     version: int
-    narrator: Narrator = field(default_factory=lambda: Narrator("rollout"))
+    progress_log: ProgressLog = field(default_factory=lambda: ProgressLog("rollout"))
 
     async def run(self, *, resume: bool) -> Plan:
         with suppress(WrongExpectedVersion):
@@ -112,7 +112,7 @@ class _Rollout:
             try:
                 await self._record(state="failed", reason=str(error))
             except ShoalError as second:
-                self.narrator.report(f"the failure could not be recorded in the plan: {second}")
+                self.progress_log.report(f"the failure could not be recorded in the plan: {second}")
             raise
         return self.plan
 
@@ -126,7 +126,7 @@ class _Rollout:
                     require_no_failure(status, restart.failures)
                     await self._watch(restart.board, status)
                 break
-            self.narrator.report(f"waiting, because an earlier command may be restarting {restart.board}")
+            self.progress_log.report(f"waiting, because an earlier command may be restarting {restart.board}")
         await self._record(restart=None)
 
     async def _healthy(self) -> Survey:
@@ -136,12 +136,12 @@ class _Rollout:
                 why = problems(found.members)
                 if self.goal.ignore_app:  # an interrupted command may have left a board on trial
                     for name, status in found.devices.items():
-                        await excuse_app(self.cluster.device(found.urls[name]), status)
+                        await skip_app_check(self.cluster.device(found.urls[name]), status)
             except Unavailable as error:
                 why = str(error)
             if not why:
                 return found
-            self.narrator.report(f"waiting, because {why}")
+            self.progress_log.report(f"waiting, because {why}")
         raise Failure(f"the cluster did not become healthy in time ({why}): see `shoal doctor`", UNAVAILABLE)
 
     def _decide(self, found: Survey) -> tuple[Step, tuple[str, ...]]:
@@ -163,7 +163,7 @@ class _Rollout:
             )
         step, remaining = self._decide(found)
         if not remaining and not self.plan.remaining:
-            self.narrator.report("nothing to do, because every board runs that version already")
+            self.progress_log.report("nothing to do, because every board runs that version already")
         await self._record(remaining=remaining, restart=None, state="running" if remaining else "finished")
         if step.action == "install":
             board = self._board(found, step.board)
@@ -173,7 +173,9 @@ class _Rollout:
         elif step.action == "restart":
             await self._restart(step, self._board(found, step.board))
         elif others := [each.name for each in found.members if each.name not in found.devices]:
-            self.narrator.report(f"left out, because they do not run the firmware image: {', '.join(others)}")
+            self.progress_log.report(
+                f"left out, because they do not run the firmware image: {', '.join(others)}"
+            )
 
     def _board(self, found: Survey, name: str) -> Board:
         return Board(
@@ -194,7 +196,9 @@ class _Rollout:
     async def _watch(self, name: str, confirmed: DeviceStatus) -> None:
         await self._healthy()
         version = update_of(confirmed).running.version
-        Narrator(name).report(f"runs version {version} and has caught up; watching it for {self.watch_s:g} s")
+        ProgressLog(name).report(
+            f"runs version {version} and has caught up; watching it for {self.watch_s:g} s"
+        )
         await asyncio.sleep(self.watch_s)
         later = (await self._healthy()).devices.get(name)
         if later is not None and _processes(later) != _processes(confirmed):

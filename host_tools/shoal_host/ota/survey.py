@@ -9,7 +9,7 @@ from shoal.errors import Forbidden, NoLeader, NotFound, ShoalError, Unauthorized
 from shoal.firmware.device import DeviceStatus
 from shoal_host.admin.cluster_client import ClusterClient, View, views
 from shoal_host.ota.planner import Member, costs_quorum, problems, successor
-from shoal_host.ota.waiting import Narrator, polls
+from shoal_host.ota.waiting import ProgressLog, polls
 from shoal_host.terminal.exits import UNAVAILABLE, Failure
 
 _ELECTION_S: Final = 5
@@ -90,7 +90,7 @@ def problem_of(
 
 async def transfer_leadership(cluster: ClusterClient, leader: str) -> None:
     """Transfer leadership to the member named `leader`. Raises ShoalError."""
-    Narrator(leader).report("taking over as the leader")
+    ProgressLog(leader).report("taking over as the leader")
     await cluster.change("transfer-leader", {"node_id": leader}, lambda view: view["leader"] == leader)
 
 

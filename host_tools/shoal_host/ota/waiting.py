@@ -36,7 +36,7 @@ def print_progress(line: str) -> None:
         click.echo(one_line(line), err=True)
 
 
-class Narrator:
+class ProgressLog:
     """Prints progress messages on stderr, suppressing consecutive duplicates."""
 
     def __init__(self, subject: str) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from shoal_host.arguments.options import ca_dir_option, json_option
-from shoal_host.cards.contents import Pieces, image_pieces
+from shoal_host.cards.contents import Sectors, image_pieces
 from shoal_host.cards.disks import Disk, writable_disks
 from shoal_host.cards.next_steps import client_variables, print_next_steps, warn_of_ignored_settings
 from shoal_host.cards.provisioner import BoardRecords, Provisioner
@@ -189,7 +189,7 @@ def _swap(path: Path, board: BoardRecords, finished: Sequence[BoardRecords]) -> 
         note("This card has just been written.")
 
 
-def _write(path: Path, disk: Disk | None, pieces: Pieces, *, quiet: bool) -> dict[str, Any]:
+def _write(path: Path, disk: Disk | None, pieces: Sectors, *, quiet: bool) -> dict[str, Any]:
     size, started_s = sum(map(len, pieces.values())), time.monotonic()
     with (
         open_target(path, disk, new_size=card_layout().size) as target,

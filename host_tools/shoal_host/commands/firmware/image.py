@@ -17,7 +17,7 @@ from shoal_host.image.bundles import check_signature, checked_bundle, make_bundl
 from shoal_host.image.cache import default_cache
 from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
 from shoal_host.image.certificates import describe_keyring, is_development
-from shoal_host.image.deltas import remember_version
+from shoal_host.image.deltas import cache_delta_base
 from shoal_host.image.keys import development_keys, read_certificates
 from shoal_host.image.pi_hardware import INTERFACES
 from shoal_host.image.sources import card_layout, recipe
@@ -119,7 +119,7 @@ def build(
             overlay=overlay,
             refresh=refresh,
         )
-        remember_version(output)
+        cache_delta_base(output)
     _show(output, as_json=as_json)
     if not as_json:
         if keys is None:
@@ -145,7 +145,7 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
             "the output would overwrite the image: choose another file", param_hint="--output"
         )
     make_bundle(file, keys, output)
-    remember_version(file)
+    cache_delta_base(file)
     _show_bundle(output, keys, as_json=as_json)
     if read_manifest(card_layout(), file).keyring != read_certificates(keys).keyring:
         note(

@@ -150,7 +150,7 @@ def confirm(*, target: Target, as_json: bool) -> None:
 @target_options
 def status(*, logs: bool, target: Target, as_json: bool) -> None:
     """Show all members' versions and failures, and the latest rollout."""
-    states, stores = with_cluster(target, _ask_all)
+    states, stores = with_cluster(target, _query_members)
     errors = [each for each in states.values() if isinstance(each, ShoalError)]
     if len(errors) == len(states):
         raise errors[0]
@@ -179,7 +179,9 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
         click.get_current_context().exit(UNAVAILABLE)
 
 
-async def _ask_all(cluster: ClusterClient) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
+async def _query_members(
+    cluster: ClusterClient,
+) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
     """Return each member's device status (or error) by URL, and the URLs at which shoald responded."""
     asked = await cluster.ask_all()
     states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))

@@ -14,7 +14,7 @@ from shoal.firmware.status import CrashNote, SystemStatus
 from shoal.firmware.update import Firmware
 from shoal_device.slots.u_boot import UBootSelector
 from shoal_device.updates.fake_engine import FakeEngine
-from shoal_device.updates.record import Contacts, Objection, UpdateRecord
+from shoal_device.updates.record import Connectivity, FailedCheck, UpdateRecord
 from shoal_device.updates.steps import UpdateSteps
 from tests.support.fixtures.firmware import LAYOUT, RELEASE, MemoryCard, PowerCut
 
@@ -67,14 +67,14 @@ class SimulatedBoard:
         )
 
     def restart(self) -> str:
-        self.steps.prepare_restart(Contacts())
+        self.steps.prepare_restart(Connectivity())
         return self.boot()
 
     def conclude(self) -> None:
         """Confirm or reject the newly booted version, as the health check after an update would."""
         version = self.steps.status().running.version
         if self.steps.on_trial and version == "broken":
-            self.steps.give_up(Objection("It is broken.", own_fault=True))
+            self.steps.record_failed_trial(FailedCheck("It is broken.", own_fault=True))
             self.boot()
         elif self.steps.on_trial:
             self.confirmed.add(version)
