@@ -45,7 +45,7 @@ from shoal.model.reads.query import (
 )
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.store.api import Streams
-from shoal.store.common.checks import check_each, check_flag, plain_version
+from shoal.store.common.checks import check_each, check_flag, flag, plain_version
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -144,7 +144,7 @@ class RemoteStreams(Streams):
     async def delete(
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
-        params = {"hard": "true"} if hard else {}
+        params = {"hard": "true"} if flag("hard", hard) else {}
         if expected_version != ANY_VERSION:
             params["expected_version"] = str(whole(expected_version, "expected_version"))
         # Retrying a soft delete could remove events appended in between. No append can follow a hard delete.

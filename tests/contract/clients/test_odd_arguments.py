@@ -16,6 +16,7 @@ CALLS = {
     "direction": lambda store: store.streams.read_page("a", direction=None),
     "consistency": lambda store: store.streams.read_page("a", consistency=True),
     "scavenge": lambda store: store.streams.scavenge("a", keep_versions=1, limit="1"),
+    "hard delete": lambda store: store.streams.delete("a", hard="false"),
     "unsubscribe": lambda store: store.subscriptions.unsubscribe(None, "sub"),
 }
 
