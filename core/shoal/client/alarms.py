@@ -7,7 +7,6 @@ import msgspec
 from shoal.alarms.notify.attempt import TIMEOUT_S
 from shoal.alarms.rules import AlarmRule, check_level_2
 from shoal.alarms.views import Alarm, AlarmList, AlarmTest
-from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
@@ -24,7 +23,7 @@ class RemoteAlarms:
         """Create or replace an alarm."""
         request = Request("PUT", _path(name), Effect.KEYED, body=msgspec.json.encode(rule))
         try:
-            return wire.decode((await self._transport.call(request)).body, Alarm)
+            return await self._transport.fetch(request, Alarm)
         except InvalidRequest as error:
             if "unknown field" in error.detail:  # the node or its leader runs an older release
                 check_level_2(rule.condition)
@@ -32,7 +31,7 @@ class RemoteAlarms:
 
     async def list(self) -> AlarmList:
         """Return all alarms, each with the subjects for which it is firing."""
-        found = wire.decode((await self._transport.call(Request("GET", "/alarms"))).body, AlarmList)
+        found = await self._transport.fetch(Request("GET", "/alarms"), AlarmList)
         return AlarmList(
             [
                 msgspec.structs.replace(
@@ -45,7 +44,7 @@ class RemoteAlarms:
     async def test(self, name: str) -> AlarmTest:
         """Send a test notification to each target."""
         request = Request("POST", f"{_path(name)}/test", Effect.ONCE, wait_ms=round(2 * TIMEOUT_S * 1_000))
-        return wire.decode((await self._transport.call(request)).body, AlarmTest)
+        return await self._transport.fetch(request, AlarmTest)
 
     async def remove(self, name: str) -> None:
         """Remove an alarm."""

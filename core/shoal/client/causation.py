@@ -6,7 +6,7 @@ from typing import TypeVar
 
 import msgspec
 
-from shoal.client import wire
+from shoal.client.problems import is_unknown_route
 from shoal.client.selections import BOUNDLESS, path_segment, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
@@ -110,15 +110,13 @@ class RemoteCausation(Causation):
     async def _get(self, request: Request, shape: type[T], **numbers: int) -> T:
         params = {**request.params, **{name: str(whole(value, name)) for name, value in numbers.items()}}
         try:
-            reply = await self._transport.call(request._replace(params=params))
+            return await self._transport.fetch(request._replace(params=params), shape)
         except NotFound as error:
-            # Every release uses these words for an unknown route.
-            if not error.detail.startswith("nothing is at"):
+            if not is_unknown_route(error):
                 raise
             raise InvalidRequest(
                 "the node's release of shoal cannot trace events: update the node"
             ) from error
-        return wire.decode(reply.body, shape)
 
 
 def _of_event(event_id: str, part: str, stream_id: str | None, consistency: Consistency | None) -> Request:

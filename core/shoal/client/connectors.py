@@ -8,6 +8,7 @@ import msgspec
 
 from shoal.alarms.views import TargetResult
 from shoal.client import wire
+from shoal.client.problems import is_unknown_route
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
@@ -56,6 +57,6 @@ class RemoteConnectors(Generic[V]):
         try:
             return (await self._transport.call(request)).body
         except NotFound as error:
-            if error.detail.startswith("nothing is at"):  # the node runs a release without these routes
+            if is_unknown_route(error):
                 check_level(0)
             raise

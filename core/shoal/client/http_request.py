@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
     from shoal.client.small_post import PostConnection, PostPool
 
-EVENT_STREAM = "text/event-stream"
 HISTORY = "Shoal-History"
 _SMALL_BYTES = 2**18
 _LARGE_BYTES = 2**20
@@ -215,15 +214,6 @@ class HttpExchange:
             return Reply(response.status, response.headers, await response.read())
 
     @asynccontextmanager
-    async def listen(
-        self, url: str, outgoing: Outgoing, last_id: str, connect_ms: int, silence_ms: int
-    ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Open a stream of server-sent events. Raises the same errors as the method `stream`."""
-        headers = _history_header(outgoing.history) | {"Accept": EVENT_STREAM, "Last-Event-ID": last_id}
-        async with self.stream(url, outgoing, headers, connect_ms, silence_ms) as response:
-            yield response
-
-    @asynccontextmanager
     async def stream(
         self, url: str, outgoing: Outgoing, headers: Mapping[str, str], connect_ms: int, silence_ms: int
     ) -> AsyncIterator[aiohttp.ClientResponse]:
@@ -236,7 +226,7 @@ class HttpExchange:
             async with self._open().get(
                 _url(url, outgoing.path),
                 params=outgoing.params,
-                headers=self._headers | dict(headers),
+                headers={**self._headers, **_history_header(outgoing.history), **headers},
                 timeout=timeout,
                 allow_redirects=False,
                 ssl=self._tls,

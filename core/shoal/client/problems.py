@@ -46,6 +46,11 @@ def error_of(status: int, body: bytes) -> ShoalError:
     return error
 
 
+def is_unknown_route(error: NotFound) -> bool:
+    """Return whether the node does not have the route that was requested. Every release uses the same words."""
+    return error.detail.startswith("nothing is at")
+
+
 def _problem(body: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(body, type=dict[str, Any])

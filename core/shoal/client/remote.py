@@ -121,8 +121,7 @@ class RemoteStore:
 
     async def ask(self, method: str, path: str) -> dict[str, Any]:
         """Send a read-only request about the node itself, such as `GET /v1/health`, and return the response body."""
-        reply = await self._transport.call(Request(method, path, of_node=True))
-        return wire.decode(reply.body, dict[str, Any])
+        return await self._transport.fetch(Request(method, path, of_node=True), dict[str, Any])
 
     async def close(self) -> None:
         """Close all connections. Any running `tail` iterator raises ShuttingDown."""

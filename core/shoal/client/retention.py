@@ -64,8 +64,7 @@ class RemoteRetention(Retention):
         )
         fields = msgspec.structs.asdict(policy)
         del fields["name"]
-        body = wire.plain_body(fields)
-        request = Request("PUT", _path(named), Effect.KEYED, body=body.raw, content_type=body.content_type)
+        request = Request("PUT", _path(named), Effect.KEYED, body=wire.plain_body(fields))
         with explaining_old_nodes():
             return await self._plan(request)
 
@@ -80,7 +79,7 @@ class RemoteRetention(Retention):
         return plan
 
     async def list(self) -> builtins.list[RetentionPolicy]:
-        listed = wire.decode((await self._transport.call(Request("GET", "/retention"))).body, _Policies)
+        listed = await self._transport.fetch(Request("GET", "/retention"), _Policies)
         return [with_archive(each, listed.archives.get(each.name)) for each in listed.policies]
 
     async def remove(self, name: str) -> None:

@@ -8,13 +8,12 @@ from contextlib import suppress
 from typing import Any
 
 from shoal.client import wire
-from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, stream_path, whole
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
-from shoal.model.machine.payload import encode_metadata, encode_value
+from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.store.api import Snapshots
 from shoal.types import Consistency, Snapshot
 
@@ -41,22 +40,23 @@ class RemoteSnapshots(Snapshots):
         )
 
     async def load(self, stream_id: str, *, consistency: Consistency | None = None) -> Snapshot:
-        return _snapshot(await self._get(f"{_all(stream_id)}/latest", consistency))
+        return await self._load(f"{_all(stream_id)}/latest", consistency)
 
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
-        return _snapshot(await self._get(_one(stream_id, version), consistency))
+        return await self._load(_one(stream_id, version), consistency)
 
     async def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
+        request = Request("GET", _all(stream_id), consistency=consistency)
         try:
-            reply = await self._get(_all(stream_id), consistency)
+            listed = await self._transport.fetch(request, wire.Snapshots)
         except InvalidRequest as error:
             versions = error.facts.get("versions")
             if not isinstance(versions, Sequence) or len(versions) != error.facts.get("count"):
                 raise
             return await self._one_by_one(stream_id, versions, consistency)
-        return [found.snapshot() for found in wire.decode(reply.body, wire.Snapshots).snapshots]
+        return [found.snapshot() for found in listed.snapshots]
 
     async def _one_by_one(
         self, stream_id: str, versions: Sequence[int], consistency: Consistency | None
@@ -96,8 +96,9 @@ class RemoteSnapshots(Snapshots):
             )
         return True
 
-    async def _get(self, path: str, consistency: Consistency | None) -> Reply:
-        return await self._transport.call(Request("GET", path, consistency=consistency))
+    async def _load(self, path: str, consistency: Consistency | None) -> Snapshot:
+        request = Request("GET", path, consistency=consistency)
+        return (await self._transport.fetch(request, event_json.ReadSnapshot)).snapshot()
 
 
 def _all(stream_id: str) -> str:
@@ -106,7 +107,3 @@ def _all(stream_id: str) -> str:
 
 def _one(stream_id: str, version: int) -> str:
     return f"{_all(stream_id)}/{whole(version, 'version')}"
-
-
-def _snapshot(reply: Reply) -> Snapshot:
-    return wire.decode(reply.body, event_json.ReadSnapshot).snapshot()

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from types import MappingProxyType
+from collections.abc import AsyncIterator, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from shoal.base.ids import EventIds, unpack
 from shoal.client import wire
-from shoal.client.http_request import Reply
 from shoal.client.retention import explaining_old_nodes
 from shoal.client.retry import Effect
 from shoal.client.selections import (
@@ -36,8 +34,9 @@ from shoal.errors import (
     StreamTombstoned,
 )
 from shoal.model import event_json
+from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
 from shoal.model.machine.commands import ProposedEvent, Write
-from shoal.model.machine.payload import check_stream_id, check_writable_stream_id, prepare_all
+from shoal.model.machine.payload import prepare_all
 from shoal.model.reads.query import (
     check_condition,
     check_filter,
@@ -95,7 +94,7 @@ class RemoteStreams(Streams):
         write = Write(
             stream_id, whole(expected_version, "expected_version"), self._prepare(events, "/events")
         )
-        body = wire.append_body(write.events, write.expected_version, _deletion(reuse_ids, "reuse_ids"))
+        body = wire.append_body(write.events, write.expected_version, _optional_int(reuse_ids, "reuse_ids"))
         check_flag("skip_known", skip_known)
         try:
             reply = await self._appends.send(stream_id, body, skip_known=skip_known)
@@ -126,18 +125,20 @@ class RemoteStreams(Streams):
             events = self._prepare(write.events, f"/writes/{index}/events")
             expected = whole(write.expected_version, f"/writes/{index}/expected_version")
             prepared.append(Write(write.stream_id, expected, events))
-            reuse_ids.append(_deletion(write.reuse_ids, f"/writes/{index}/reuse_ids"))
+            reuse_ids.append(_optional_int(write.reuse_ids, f"/writes/{index}/reuse_ids"))
         body = wire.append_many_body(prepared, condition, reuse_ids)
         check_flag("skip_known", skip_known)
         params = {"skip_known": "true"} if skip_known else {}
+        # A restore or recovery may invalidate the position in a condition.
+        needs_history = condition is not None and condition.after > 0
+        request = Request(
+            "POST", "/append", Effect.KEYED, params, body.raw, body.content_type, needs_history=needs_history
+        )
         try:
-            reply = await self._post(
-                "/append", body, Effect.KEYED, needs_history=_refers_to_position(condition), params=params
-            )
+            response = await self._transport.fetch(request, wire.AppendedManyResponse)
         except ShoalError as error:
             _explain(error, prepared)
             raise
-        response = wire.decode(reply.body, wire.AppendedManyResponse)
         self._transport.saw(response.position)
         return _appended_many(response, prepared)
 
@@ -164,15 +165,13 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> Scavenged:
-        fields = _removal_fields(
-            before_version,
-            before,
-            keep_versions,
-            require_snapshot=require_snapshot,
-            force=force,
-            dry_run=dry_run,
-            archive=archive,
-        )
+        fields = _removal_fields(before_version, before, keep_versions)
+        fields |= {
+            "require_snapshot": require_snapshot,
+            "force": force,
+            "dry_run": dry_run,
+            "archive": archive,
+        }
         events = size = 0
         while True:
             batch_size = _SCAVENGE_BATCH if limit is None else whole(limit, "limit") - events
@@ -197,15 +196,13 @@ class RemoteStreams(Streams):
         archive: str | None = None,
     ) -> ScavengedStreams:
         check_stream_id(pattern, BOUNDLESS, "pattern")
-        fields = _removal_fields(
-            before_version,
-            before,
-            keep_versions,
-            require_snapshot=require_snapshot,
-            force=force,
-            dry_run=dry_run,
-            archive=archive,
-        )
+        fields = _removal_fields(before_version, before, keep_versions)
+        fields |= {
+            "require_snapshot": require_snapshot,
+            "force": force,
+            "dry_run": dry_run,
+            "archive": archive,
+        }
         fields["limit"] = limit
         streams: dict[str, Scavenged] = {}
         uncovered: list[str] = []
@@ -223,9 +220,9 @@ class RemoteStreams(Streams):
         self, path: str, params: dict[str, str], fields: dict[str, Any], result_type: type[wire.T]
     ) -> wire.T:
         body = wire.plain_body({name: value for name, value in fields.items() if value is not None})
-        request = Request("POST", path, Effect.KEYED, params, body=body.raw, content_type=body.content_type)
+        request = Request("POST", path, Effect.KEYED, params, body)
         with explaining_old_nodes():
-            return wire.decode((await self._transport.call(request)).body, result_type)
+            return await self._transport.fetch(request, result_type)
 
     # -- one stream ------------------------------------------------------------------------------
 
@@ -244,16 +241,14 @@ class RemoteStreams(Streams):
         if start is not None:
             params["from"] = str(whole(start, "start"))
         params |= time_params(since, until)
-        reply = await self._get(stream_path(stream_id), params, consistency)
-        page = wire.decode(reply.body, wire.StreamEvents)
+        page = await self._get(stream_path(stream_id), params, consistency, wire.StreamEvents)
         return StreamPage(page.stream_id, page.version, self._events(page.events), page.next, page.begins_at)
 
     async def read_event(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Event:
         path = f"{stream_path(stream_id)}/{whole(version, 'version')}"
-        reply = await self._get(path, {}, consistency)
-        return wire.decode(reply.body, event_json.ReadEvent).event()
+        return (await self._get(path, {}, consistency, event_json.ReadEvent)).event()
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
         try:
@@ -286,11 +281,10 @@ class RemoteStreams(Streams):
         history: str | None = None,
     ) -> EventsPage:
         query = check_query(query, BOUNDLESS)
-        body = wire.query_body(query, None if after is None else whole(after, "after"), whole(count, "count"))
-        return self._page(
-            await self._post(
-                "/query", body, Effect.NONE, consistency, history=history, params=time_params(since, until)
-            )
+        body = wire.query_body(query, _optional_int(after, "after"), whole(count, "count"))
+        params = time_params(since, until)
+        return await self._page(
+            Request("POST", "/query", params=params, body=body, consistency=consistency, history=history)
         )
 
     async def read_events(
@@ -320,7 +314,9 @@ class RemoteStreams(Streams):
         params = filter_params(selection) | {"limit": str(whole(count, "count")), "direction": direction}
         if after is not None:
             params["after"] = str(whole(after, "after"))
-        return self._page(await self._get("/events", params, consistency, history))
+        return await self._page(
+            Request("GET", "/events", params=params, consistency=consistency, history=history)
+        )
 
     def tail(
         self,
@@ -341,8 +337,8 @@ class RemoteStreams(Streams):
         self, event_id: str, stream_id: str | None = None, *, consistency: Consistency | None = None
     ) -> Event:
         params = {} if stream_id is None else {"stream": stream_id}
-        reply = await self._get(f"/events/{path_segment(event_id, 'event_id')}", params, consistency)
-        return wire.decode(reply.body, event_json.ReadEvent).event()
+        path = f"/events/{path_segment(event_id, 'event_id')}"
+        return (await self._get(path, params, consistency, event_json.ReadEvent)).event()
 
     async def list_page(
         self,
@@ -361,8 +357,8 @@ class RemoteStreams(Streams):
             "system": "true" if system else None,
         }
         params = {name: value for name, value in given.items() if value is not None}
-        reply = await self._get("/streams", params | {"limit": str(whole(count, "count"))}, consistency)
-        return wire.decode(reply.body, StreamsPage)
+        params["limit"] = str(whole(count, "count"))
+        return await self._get("/streams", params, consistency, StreamsPage)
 
     # -- requests --------------------------------------------------------------------------------
 
@@ -371,43 +367,14 @@ class RemoteStreams(Streams):
         return prepare_all(events, BOUNDLESS, self._ids, pointer)
 
     async def _get(
-        self,
-        path: str,
-        params: dict[str, str],
-        consistency: Consistency | None,
-        history: str | None = None,
-    ) -> Reply:
-        return await self._transport.call(
-            Request("GET", path, params=params, consistency=consistency, history=history)
+        self, path: str, params: dict[str, str], consistency: Consistency | None, shape: type[wire.T]
+    ) -> wire.T:
+        return await self._transport.fetch(
+            Request("GET", path, params=params, consistency=consistency), shape
         )
 
-    async def _post(
-        self,
-        path: str,
-        body: wire.Body,
-        effect: Effect,
-        consistency: Consistency | None = None,
-        *,
-        needs_history: bool = False,
-        history: str | None = None,
-        params: Mapping[str, str] = MappingProxyType({}),
-    ) -> Reply:
-        return await self._transport.call(
-            Request(
-                "POST",
-                path,
-                effect,
-                params,
-                body=body.raw,
-                content_type=body.content_type,
-                consistency=consistency,
-                needs_history=needs_history,
-                history=history,
-            )
-        )
-
-    def _page(self, reply: Reply) -> EventsPage:
-        page = wire.decode(reply.body, wire.AllEvents)
+    async def _page(self, request: Request) -> EventsPage:
+        page = await self._transport.fetch(request, wire.AllEvents)
         return EventsPage(self._events(page.events), page.head, page.next)
 
     def _events(self, events: list[event_json.ReadEvent]) -> list[Event]:
@@ -427,13 +394,8 @@ def _explain(error: ShoalError, writes: Sequence[Write]) -> None:
         ) from error
 
 
-def _deletion(reuse_ids: int | None, pointer: str) -> int | None:
-    return None if reuse_ids is None else whole(reuse_ids, pointer)
-
-
-def _refers_to_position(condition: Condition | None) -> bool:
-    """Return whether the condition names a position above 0, which a restore or recovery may invalidate."""
-    return condition is not None and condition.after > 0
+def _optional_int(value: int | None, pointer: str) -> int | None:
+    return None if value is None else whole(value, pointer)
 
 
 def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write]) -> AppendedMany:
@@ -451,16 +413,11 @@ def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write])
 
 
 def _removal_fields(
-    before_version: int | None, before: Moment | None, keep_versions: int | None, **flags: bool | str | None
+    before_version: int | None, before: Moment | None, keep_versions: int | None
 ) -> dict[str, Any]:
-    """Return the body fields of a scavenge request. Raises InvalidRequest."""
+    """Return the body fields that say which events a scavenge request removes. Raises InvalidRequest."""
     time = None if before is None else as_sent(parse_timestamp(before, "before"))
-    return {
-        "before_version": plain_version(before_version),
-        "before": time,
-        "keep_versions": keep_versions,
-        **flags,
-    }
+    return {"before_version": plain_version(before_version), "before": time, "keep_versions": keep_versions}
 
 
 def _joined(earlier: Scavenged | None, later: Scavenged) -> Scavenged:

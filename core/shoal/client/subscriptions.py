@@ -11,7 +11,6 @@ from typing import Any
 
 from shoal import response_json
 from shoal.client import wire
-from shoal.client.http_request import Reply
 from shoal.client.retry import Effect
 from shoal.client.selections import BOUNDLESS, path_segment, whole
 from shoal.client.transport import HttpTransport, Options, Request
@@ -20,14 +19,11 @@ from shoal.model.delivery.definitions import join_options, make_definition, make
 from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.checks import check_events
-from shoal.store.common.pages import follow
 from shoal.store.consumer.consumer import PullingConsumer, own_name
 from shoal.types import (
-    DEFAULT_COUNT,
     Beginning,
     Delivered,
     NackAction,
-    ParkedEvent,
     ParkedPage,
     Subscription,
     SubscriptionStats,
@@ -108,7 +104,7 @@ class RemoteSubscriptions(Subscriptions):
             """Make one poll, and return whether to continue polling."""
             nonlocal logged
             body = wire.plain_body({"consumer": consumer, "wait_ms": wait_ms})
-            request = Request("POST", f"{_path(name)}/attend", Effect.KEYED, body=body.raw, wait_ms=wait_ms)
+            request = Request("POST", f"{_path(name)}/attend", Effect.KEYED, body=body, wait_ms=wait_ms)
             try:
                 reply = await self._transport.call(request)
             except ShoalError as error:
@@ -168,14 +164,12 @@ class RemoteSubscriptions(Subscriptions):
             return await self.create(type, selector, name, **joined)
         started = {} if start_from is None else {"start_from": start_from}
         fields = {"type": type, "selector": selector} | started | named
-        needs_history = _is_place(start_from)
-        return _subscription(
-            await self._send("PUT", _path(name), Effect.KEYED, fields, needs_history=needs_history)
-        )
+        request = _with_body("PUT", _path(name), Effect.KEYED, fields, needs_history=_is_place(start_from))
+        return await self._subscription(request)
 
     async def update(self, name: str, **options: Any) -> Subscription:
         # Effect.ONCE, because a retry could overwrite changes that other clients made in the meantime.
-        return _subscription(await self._send("PATCH", _path(name), Effect.ONCE, options))
+        return await self._subscription(_with_body("PATCH", _path(name), Effect.ONCE, options))
 
     async def unsubscribe(self, *key: str) -> None:
         name, kind = _key(key)
@@ -191,7 +185,7 @@ class RemoteSubscriptions(Subscriptions):
 
     async def get(self, *key: str) -> Subscription:
         name, kind = _key(key)
-        found = _subscription(await self._get(_path(name)))
+        found = await self._subscription(Request("GET", _path(name)))
         if kind is not None and found.type != kind:
             raise NotFound(f"subscription {name!r} is not of type {kind!r}", subscription=name)
         return found
@@ -207,8 +201,8 @@ class RemoteSubscriptions(Subscriptions):
         return True
 
     async def list(self) -> builtins.list[Subscription]:
-        reply = await self._get("/subscriptions")
-        return [each.subscription() for each in wire.decode(reply.body, wire.AllSubscriptions).subscriptions]
+        listed = await self._transport.fetch(Request("GET", "/subscriptions"), wire.AllSubscriptions)
+        return [each.subscription() for each in listed.subscriptions]
 
     # -- delivery --------------------------------------------------------------------------------
 
@@ -221,11 +215,11 @@ class RemoteSubscriptions(Subscriptions):
             # With several nodes, split the wait into short requests, to detect a failed node early.
             slice_ms = min(wait_ms, PULL_SLICE_MS) if self._transport.several else wait_ms
             wait_ms -= slice_ms
-            events = await self._pull_alone(name, fields | {"wait_ms": slice_ms})
+            events = await self._pull_slice(name, fields | {"wait_ms": slice_ms})
             if events or wait_ms <= 0:
                 return events
 
-    async def _pull_alone(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
+    async def _pull_slice(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
         """Pull events from a subscription.
 
         The node refuses a retried pull while the abandoned first attempt is still waiting there. In that case, wait for
@@ -241,12 +235,8 @@ class RemoteSubscriptions(Subscriptions):
 
     async def _pull(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
         body, wait_ms = wire.plain_body(fields), max(0, fields["wait_ms"])
-        request = Request("POST", f"{_path(name)}/pull", Effect.LEASED, body=body.raw, wait_ms=wait_ms)
-        reply = await self._transport.call(request)
-        return [event.event() for event in wire.decode(reply.body, wire.Pulled).events]
-
-    async def ack(self, stream_id: str, name: str, event_number: int) -> int:
-        return await self.ack_events(name, [(stream_id, event_number)])
+        request = Request("POST", f"{_path(name)}/pull", Effect.LEASED, body=body, wait_ms=wait_ms)
+        return [event.event() for event in (await self._transport.fetch(request, wire.Pulled)).events]
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         return await self._settle(f"{_path(name)}/ack", {"leases": leases})
@@ -278,80 +268,65 @@ class RemoteSubscriptions(Subscriptions):
         return await self._settle(f"{_path(name)}/extend", {"leases": leases})
 
     async def leave(self, name: str, consumer: str) -> None:
-        await self._send("POST", f"{_path(name)}/leave", Effect.KEYED, {"consumer": consumer})
+        await self._transport.call(
+            _with_body("POST", f"{_path(name)}/leave", Effect.KEYED, {"consumer": consumer})
+        )
 
     # -- parked events and progress --------------------------------------------------------------
 
-    async def parked(
-        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
-    ) -> builtins.list[ParkedEvent]:
-        async def read(at: int, left: int) -> tuple[builtins.list[ParkedEvent], int | None]:
-            page = await self.parked_page(name, at, left)
-            return page.events, page.next
-
-        return await follow(read, after, count)
-
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
         params = {"after": str(whole(after, "after")), "limit": str(whole(count, "count"))}
-        page = wire.decode((await self._get(f"{_path(name)}/parked", params)).body, wire.ParkedEvents)
+        page = await self._transport.fetch(
+            Request("GET", f"{_path(name)}/parked", params=params), wire.ParkedEvents
+        )
         return ParkedPage([event.event() for event in page.events], page.next)
 
     async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
-        body = await self._change_parked(name, "replay", limit=limit, position=position)
-        return wire.decode(body, response_json.Replayed).replayed
+        request = _change_parked(name, "replay", limit=limit, position=position)
+        return (await self._transport.fetch(request, response_json.Replayed)).replayed
 
     async def skip_parked(self, name: str, *, position: int | None = None) -> int:
-        body = await self._change_parked(name, "skip", position=position)
-        return wire.decode(body, response_json.Skipped).skipped
-
-    async def _change_parked(self, name: str, action: str, **numbers: int | None) -> bytes:
-        params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
-        # Effect.ONCE, because a retry would also affect events that were parked after the first attempt.
-        request = Request(
-            "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, needs_history="position" in params
-        )
-        return (await self._transport.call(request)).body
+        request = _change_parked(name, "skip", position=position)
+        return (await self._transport.fetch(request, response_json.Skipped)).skipped
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
-        path, needs_history = f"{_path(name)}/reset", _is_place(to)
-        return _subscription(
-            await self._send("POST", path, Effect.ONCE, {"to": to}, needs_history=needs_history)
+        request = _with_body(
+            "POST", f"{_path(name)}/reset", Effect.ONCE, {"to": to}, needs_history=_is_place(to)
         )
+        return await self._subscription(request)
 
     async def stats(self, name: str) -> SubscriptionStats:
-        return wire.decode((await self._get(f"{_path(name)}/stats")).body, SubscriptionStats)
+        return await self._transport.fetch(Request("GET", f"{_path(name)}/stats"), SubscriptionStats)
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
+        request = Request("GET", "/subscription-stats")
         try:
-            return wire.decode(
-                (await self._get("/subscription-stats")).body, response_json.AllStats
-            ).subscriptions
+            return (await self._transport.fetch(request, response_json.AllStats)).subscriptions
         except NotFound:  # the node runs an earlier release without this route, or the store does not exist
             return [await self.stats(each.name) for each in await self.list()]
 
     # -- requests --------------------------------------------------------------------------------
 
-    async def _get(self, path: str, params: dict[str, str] | None = None) -> Reply:
-        return await self._transport.call(Request("GET", path, params=params or {}))
-
-    async def _send(
-        self, method: str, path: str, effect: Effect, fields: dict[str, Any], *, needs_history: bool = False
-    ) -> Reply:
-        body = wire.plain_body(fields)
-        return await self._transport.call(
-            Request(
-                method,
-                path,
-                effect,
-                body=body.raw,
-                content_type=body.content_type,
-                needs_history=needs_history,
-            )
-        )
+    async def _subscription(self, request: Request) -> Subscription:
+        return (await self._transport.fetch(request, wire.ReadSubscription)).subscription()
 
     async def _settle(self, path: str, fields: dict[str, Any]) -> int:
-        reply = await self._send("POST", path, Effect.KEYED, fields, needs_history=True)
-        return wire.decode(reply.body, response_json.Checkpoint).checkpoint
+        request = _with_body("POST", path, Effect.KEYED, fields, needs_history=True)
+        return (await self._transport.fetch(request, response_json.Checkpoint)).checkpoint
+
+
+def _with_body(
+    method: str, path: str, effect: Effect, fields: dict[str, Any], *, needs_history: bool = False
+) -> Request:
+    return Request(method, path, effect, body=wire.plain_body(fields), needs_history=needs_history)
+
+
+def _change_parked(name: str, action: str, **numbers: int | None) -> Request:
+    params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
+    # Effect.ONCE, because a retry would also affect events that were parked after the first attempt.
+    return Request(
+        "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, needs_history="position" in params
+    )
 
 
 def _definition(kind: Any, selector: Any) -> Definition:
@@ -376,7 +351,3 @@ def _key(key: Sequence[str]) -> tuple[str, str | None]:
         case (str() as kind, name):
             return name, kind
     raise InvalidRequest("pass either a subscription's name, or its type and name", pointer="name")
-
-
-def _subscription(reply: Reply) -> Subscription:
-    return wire.decode(reply.body, wire.ReadSubscription).subscription()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from msgspec import structs
-
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint
 from shoal.client.selections import filter_params, fits_parameters, stream_path, time_params, whole
@@ -13,7 +11,7 @@ from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unreachable
 from shoal.model import event_json
-from shoal.model.reads.query import Matches, compile_filter
+from shoal.model.reads.query import Matches, compile_filter, compile_within_stream
 from shoal.model.time.timestamps import beginning_of
 from shoal.types import CaughtUp, Event, EventFilter
 
@@ -129,5 +127,4 @@ def _matches(selection: EventFilter, stream_id: str | None) -> Matches | None:
     """Return a predicate for the part of the filter that the client must apply, or None if the node applies all."""
     if stream_id is None:
         return None if fits_parameters(selection) else compile_filter(selection)
-    within = structs.replace(selection, system=True, since=None)
-    return None if within == EventFilter(system=True) else compile_filter(within)
+    return compile_within_stream(selection)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from shoal.base.clock import Clock
+from shoal.client import wire
 from shoal.client.http_request import HISTORY, HttpExchange, Outgoing, Reply, Sending
 from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
@@ -40,7 +41,7 @@ class Options(msgspec.Struct, frozen=True):
     clock: Clock
     sleep: Callable[[float], Awaitable[None]]
     random: Callable[[], float]
-    on_tail: Callable[[ShoalError | None], None] = ignore_tail_change
+    on_tail: Callable[[ShoalError | None], None]
 
 
 class Request(NamedTuple):
@@ -112,6 +113,10 @@ class HttpTransport:
     async def call(self, request: Request) -> Reply:
         """Send a request, retrying as its `Effect`, the timeout and the retry policy allow. Raises ShoalError."""
         return await self.resume(request, self.options.clock.monotonic_ms(), None)
+
+    async def fetch(self, request: Request, shape: type[wire.T]) -> wire.T:
+        """Like `call`, but return the body of the response, decoded as `shape`."""
+        return wire.decode((await self.call(request)).body, shape)
 
     async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Reply:
         """Like `call`, for a call that began at `began_ms`. `first` is its attempt that has failed or is overdue."""
@@ -209,10 +214,10 @@ class HttpTransport:
         """Yield an iterator over the bytes of an SSE stream from `node`. Raises Timeout if the stream stalls."""
         options = self.options
         self.members.refresh_if_due()
-        async with self._exchange.listen(
+        async with self._exchange.stream(
             node.url,
             Outgoing("GET", f"{self._path}{path}", params, history=self._history_of(history)),
-            last_id,
+            {"Accept": "text/event-stream", "Last-Event-ID": last_id},
             options.connect_timeout_ms,
             options.heartbeat_timeout_ms,
         ) as response:
@@ -242,7 +247,7 @@ class HttpTransport:
         connect_ms = self.options.connect_timeout_ms
         try:
             reply = await self._exchange.send(node.url, outgoing, timeout_ms, connect_ms, sending)
-        except (Timeout, Unreachable, ShuttingDown):
+        except _NODE_FAILURES:
             raise
         except ShoalError:
             self.nodes.responded(node)

@@ -13,12 +13,13 @@ from typing import Any, TypeVar
 import msgspec
 from msgspec import Raw
 
+from shoal.base.decimals import exact_value
 from shoal.base.ids import unpack
 from shoal.client.selections import BOUNDLESS
 from shoal.errors import InternalError, InvalidRequest
+from shoal.model.encoding.values import encode_value
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
 from shoal.model.machine.commands import ProposedEvent, Write
-from shoal.model.machine.payload import encode_value, exact_value
 from shoal.model.time.timestamps import YEAR_US
 from shoal.types import (
     CBOR,
@@ -219,7 +220,7 @@ def _write_fields(
     events: Sequence[ProposedEvent], expected_version: int, reuse_ids: int | None, *, cbor: bool
 ) -> dict[str, Any]:
     """Return the body fields for one stream. `reuse_ids` is omitted if None, because earlier releases refuse it."""
-    fields = {"expected_version": expected_version, "events": _events(events, cbor=cbor)}
+    fields = {"expected_version": expected_version, "events": [_event(event, cbor=cbor) for event in events]}
     return fields if reuse_ids is None else fields | {"reuse_ids": reuse_ids}
 
 
@@ -236,20 +237,17 @@ def append_many_body(
         ]
     }
     if condition is not None:
-        body["condition"] = {"query": query_fields(condition.query), "after": condition.after}
+        body["condition"] = {"query": _query_fields(condition.query), "after": condition.after}
     return _body(body, cbor=cbor)
 
 
-def query_fields(query: Query) -> dict[str, Any]:
-    """A query as JSON fields."""
+def _query_fields(query: Query) -> dict[str, Any]:
     return {"items": [{"types": list(item.types), "tags": list(item.tags)} for item in query.items]}
 
 
-def query_body(query: Query, after: int | None, count: int) -> Body:
-    """The body of a query for events."""
-    return _body(
-        query_fields(query) | {"limit": count} | ({} if after is None else {"after": after}), cbor=False
-    )
+def query_body(query: Query, after: int | None, count: int) -> bytes:
+    """The JSON body of a query for events."""
+    return _encode(_query_fields(query) | {"limit": count} | ({} if after is None else {"after": after}))
 
 
 def snapshot_body(
@@ -263,13 +261,13 @@ def snapshot_body(
     return _body(fields, cbor=cbor)
 
 
-def plain_body(fields: dict[str, Any]) -> Body:
+def plain_body(fields: dict[str, Any]) -> bytes:
     """Encode a JSON body without event payloads. Raises InvalidRequest for values that JSON cannot express."""
     for name, value in fields.items():
         _, content_type = encode_value(value, BOUNDLESS, f"/{name}")
         if content_type is not None:
             raise InvalidRequest(f"/{name} must not contain bytes", pointer=f"/{name}")
-    return _body(fields, cbor=False)
+    return _encode(fields)
 
 
 def _has_binary_metadata(events: Sequence[ProposedEvent]) -> bool:
@@ -282,10 +280,6 @@ def _body(value: Any, *, cbor: bool) -> Body:
     import cbor2
 
     return Body(cbor2.dumps(value), CBOR)
-
-
-def _events(events: Sequence[ProposedEvent], *, cbor: bool) -> list[dict[str, Any]]:
-    return [_event(event, cbor=cbor) for event in events]
 
 
 def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:

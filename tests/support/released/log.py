@@ -83,11 +83,18 @@ def _outcome(response: Future[Any]) -> Any:
             places = [[each.stream_id, each.first_version, each.version] for each in result.results]
             return {"position": result.position, "duplicate": result.duplicate, "results": places}
         case SubscriptionResult(state=state, created=created):
-            fields = ("life", "checkpoint", "settled", "attempts", "advanced_us")
+            fields = ("checkpoint", "settled", "attempts", "advanced_us")
             options = msgspec.structs.asdict(state.options)
-            return {"created": created, "options": options} | {name: getattr(state, name) for name in fields}
+            return {"created": created, "options": options, "life": _generation(state)} | {
+                name: getattr(state, name) for name in fields
+            }
         case result:
             return msgspec.to_builtins(result)
+
+
+def _generation(state: Any) -> int:
+    """Returns a subscription's generation by its place in the state, because releases name that field differently."""
+    return msgspec.structs.astuple(state)[1]
 
 
 def write_log(data_dir: Path) -> dict[str, Any]:
@@ -104,7 +111,7 @@ def write_log(data_dir: Path) -> dict[str, Any]:
 
     members = (Member(OWN.node_id, OWN.incarnation),)
     add(Kind.CONFIGURATION, encode_configuration(Configuration(members, LATEST_LEVEL)))
-    for commands in entries(lambda name: machine.decider.stores["main"].subscriptions[name].life):
+    for commands in entries(lambda name: _generation(machine.decider.stores["main"].subscriptions[name])):
         index = journal.last_index + 1
         clock_us = CLOCK_US + index * ENTRY_US
         origins = [Origin(place, "n2", index * 100 + place) for place in range(0, len(commands), 2)]

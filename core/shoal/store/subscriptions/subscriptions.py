@@ -44,7 +44,6 @@ from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
 from shoal.store.common.checks import check_events, check_range, page_size
-from shoal.store.common.pages import follow
 from shoal.store.consumer.consumer import PullingConsumer, own_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import hold_expired_us, selects_stream
@@ -56,7 +55,6 @@ from shoal.store.subscriptions.lease_extensions import Extensions
 from shoal.store.subscriptions.output_progress import OutputProgress
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
-    DEFAULT_COUNT,
     MAX_VERSION,
     Beginning,
     Delivered,
@@ -370,9 +368,6 @@ class LocalSubscriptions(Subscriptions):
             async for batch in batches:
                 yield batch
 
-    async def ack(self, stream_id: str, name: str, event_number: int) -> int:
-        return await self.ack_events(name, [(stream_id, event_number)])
-
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         _check_count(leases, "leases")
         return await (await self._dispatcher(name)).ack(leases)
@@ -510,15 +505,6 @@ class LocalSubscriptions(Subscriptions):
         self._drop_at = 2 * len(self._dispatchers) + IDLE_DISPATCHERS
 
     # -- parked events ------------------------------------------------------------------------------
-
-    async def parked(
-        self, name: str, after: int = 0, count: int | None = DEFAULT_COUNT
-    ) -> builtins.list[ParkedEvent]:
-        async def read(after: int, left: int) -> tuple[builtins.list[ParkedEvent], int | None]:
-            page = await self.parked_page(name, after, left)
-            return page.events, page.next
-
-        return await follow(read, after, count)
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
         context = self._context
