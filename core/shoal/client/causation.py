@@ -7,7 +7,7 @@ from typing import TypeVar
 import msgspec
 
 from shoal.client.problems import is_unknown_route
-from shoal.client.selections import BOUNDLESS, path_segment, whole
+from shoal.client.selections import BOUNDLESS, path_segment, require_int
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.encoding.names import check_stream_id
@@ -108,9 +108,9 @@ class RemoteCausation(Causation):
         return await follow(read, 0, count)
 
     async def _get(self, request: Request, shape: type[T], **numbers: int) -> T:
-        params = {**request.params, **{name: str(whole(value, name)) for name, value in numbers.items()}}
+        params = {name: str(require_int(value, name)) for name, value in numbers.items()}
         try:
-            return await self._transport.fetch(request._replace(params=params), shape)
+            return await self._transport.fetch(request._replace(params={**request.params, **params}), shape)
         except NotFound as error:
             if not is_unknown_route(error):
                 raise

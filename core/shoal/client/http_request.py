@@ -53,7 +53,7 @@ class Outgoing(NamedTuple):
     headers: Mapping[str, str] = {}
 
 
-class Sending:
+class SendState:
     """Records whether a request obtained a connection. If not, the node cannot have received the request."""
 
     __slots__ = ("connected", "post", "waited_ms")
@@ -116,7 +116,7 @@ class HttpExchange:
         if self._session is not None:
             await self._session.close()
 
-    async def try_post(self, url: str, outgoing: Outgoing, wait_ms: int, sending: Sending) -> Reply | None:
+    async def try_post(self, url: str, outgoing: Outgoing, wait_ms: int, sending: SendState) -> Reply | None:
         """Send a small POST on an idle connection, and return the response if it succeeds within `wait_ms`.
 
         Otherwise return None. `send` with the same `sending` then continues the request, and does not send it twice.
@@ -135,7 +135,7 @@ class HttpExchange:
         return post.outcome if isinstance(post.outcome, Reply) and post.outcome.status < 300 else None
 
     async def send(
-        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending | None = None
+        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: SendState | None = None
     ) -> Reply:
         """Send a request to the node at `url`, and record in `sending` whether a connection was obtained.
 
@@ -143,7 +143,7 @@ class HttpExchange:
         """
         import aiohttp
 
-        sending = sending or Sending()
+        sending = sending or SendState()
         try:
             if _is_small_post(outgoing) and (pool := self._posts.get(url) or self._add_pool(url)):
                 async with asyncio.timeout((timeout_ms - sending.waited_ms) / 1000):
@@ -171,7 +171,7 @@ class HttpExchange:
             self._posts[url] = PostPool(connector, url, self._headers, tls=self._tls)
         return self._posts.get(url)
 
-    async def _post(self, pool: PostPool, outgoing: Outgoing, connect_ms: int, sending: Sending) -> Reply:
+    async def _post(self, pool: PostPool, outgoing: Outgoing, connect_ms: int, sending: SendState) -> Reply:
         if sending.post is None:
             self._open()  # raises if this exchange is closed or inherited
             sending.post = pool.send_if_idle(outgoing) or await pool.connect_and_send(outgoing, connect_ms)
@@ -187,7 +187,7 @@ class HttpExchange:
         return outcome
 
     async def _request(
-        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: Sending
+        self, url: str, outgoing: Outgoing, timeout_ms: int, connect_ms: int, sending: SendState
     ) -> Reply:
         import aiohttp
 
@@ -221,7 +221,7 @@ class HttpExchange:
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(sock_connect=connect_ms / 1000, sock_read=silence_ms / 1000)
-        sending = Sending()
+        sending = SendState()
         try:
             async with self._open().get(
                 _url(url, outgoing.path),
@@ -290,7 +290,7 @@ def _connection_trace() -> aiohttp.TraceConfig:
     return trace
 
 
-def _outcome(sending: Sending) -> Outcome:
+def _outcome(sending: SendState) -> Outcome:
     """Return whether a request that received no response may have been applied, as an `Outcome`."""
     return "unknown" if sending.connected else "not-applied"
 
@@ -325,7 +325,7 @@ def _payload(body: bytes | None) -> bytes | BytesIO | None:
     return BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body
 
 
-def _unreachable(url: str, error: Exception, sending: Sending) -> Unreachable:
+def _unreachable(url: str, error: Exception, sending: SendState) -> Unreachable:
     import ssl
 
     import aiohttp

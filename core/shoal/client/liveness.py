@@ -30,7 +30,7 @@ class LivenessCheck:
         self._nodes: dict[Endpoint, _Watched] = {}
 
     @asynccontextmanager
-    async def over(self, node: Endpoint, stream: aiohttp.ClientResponse) -> AsyncIterator[None]:
+    async def monitor(self, node: Endpoint, stream: aiohttp.ClientResponse) -> AsyncIterator[None]:
         """Monitor `stream`, which comes from `node`, for the duration of the `with` block."""
         watched = self._nodes.get(node)
         if watched is None:

@@ -110,7 +110,7 @@ class MemberDiscovery:
             for node_id, url in urls.items()
             if is_usable_url(url, node.url) and self._is_secure(url)
         }
-        self._nodes.learn(usable, cluster.leader)
+        self._nodes.update_members(usable, cluster.leader)
         return True
 
     def _is_secure(self, url: str) -> bool:

@@ -68,7 +68,7 @@ class NodePool:
         self._turn = (self._nodes.index(choice) + 1) % len(self._nodes)
         return choice
 
-    def fresh(self, now_ms: int, tried: Collection[Endpoint]) -> bool:
+    def has_untried(self, now_ms: int, tried: Collection[Endpoint]) -> bool:
         """Return whether an untried node is available, in which case a retry needs no pause."""
         return any(node.avoid_until_ms <= now_ms and node not in tried for node in self._nodes)
 
@@ -107,7 +107,7 @@ class NodePool:
         elif self._leader_id == node_id:
             self._leader_id = None
 
-    def learn(self, members: Mapping[str, str], leader_id: str | None) -> None:
+    def update_members(self, members: Mapping[str, str], leader_id: str | None) -> None:
         """Update the pool from `members`, which maps the node id of each cluster member to its URL.
 
         A node that is reachable at a URL passed to `connect` is not added again under a second URL.

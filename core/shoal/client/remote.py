@@ -22,7 +22,7 @@ from shoal.client.http_request import HttpExchange, trusting
 from shoal.client.members import is_node_url
 from shoal.client.retention import RemoteRetention
 from shoal.client.retry import RetryPolicy
-from shoal.client.selections import stream_path, whole
+from shoal.client.selections import require_int, stream_path
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions import RemoteSubscriptions
@@ -95,7 +95,7 @@ class RemoteStore:
     ) -> AggregateResult:
         params = {"finalize": "true" if finalize else "false", "fold": fold}
         if at is not None:
-            params["at"] = str(whole(at, "at"))
+            params["at"] = str(require_int(at, "at"))
         newer = {"exact": "true" if exact else "false"}
         if until is not None:
             newer["until"] = str(as_sent(parse_timestamp(until, "until")))

@@ -28,7 +28,7 @@ class _Conflicts(msgspec.Struct):
 
 
 @contextmanager
-def explaining_old_nodes() -> Iterator[None]:
+def explain_missing_archives() -> Iterator[None]:
     """Add the remedy when a node of an earlier release refuses `archive`. Such a node refuses every unknown field."""
     try:
         yield
@@ -65,7 +65,7 @@ class RemoteRetention(Retention):
         fields = msgspec.structs.asdict(policy)
         del fields["name"]
         request = Request("PUT", _path(named), Effect.KEYED, body=wire.plain_body(fields))
-        with explaining_old_nodes():
+        with explain_missing_archives():
             return await self._plan(request)
 
     async def get(self, name: str) -> RetentionPlan:

@@ -37,7 +37,7 @@ def path_segment(name: str, pointer: str = "name") -> str:
     return quote(name, safe="")
 
 
-def whole(value: Any, pointer: str) -> int:
+def require_int(value: Any, pointer: str) -> int:
     """Return `value` if it is an int, and otherwise raise InvalidRequest. The range is left to the node to check."""
     if not isinstance(value, int) or isinstance(value, bool):
         raise InvalidRequest(f"{pointer} must be an int, not {type(value).__name__}", pointer=pointer)

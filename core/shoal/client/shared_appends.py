@@ -26,9 +26,9 @@ BYTES_PER_REQUEST: Final = 128 * 1024
 """The limit on the appends' bodies in a shared request. With their stream ids, it stays below the node's limit."""
 SHAREABLE_BYTES: Final = 16 * 1024
 """A larger append is sent alone. It would gain little, and would delay the others."""
-APPENDS_AT_ONCE: Final = 1_024
+MAX_CONCURRENT_APPENDS: Final = 1_024
 """The maximum number of shareable appends in progress. Further ones wait, so that a burst does not flood the node."""
-REQUESTS_AT_ONCE: Final = 32
+MAX_SHARED_REQUESTS: Final = 32
 """The maximum number of shared requests in flight. Further appends are sent alone."""
 REFUSED_MS: Final = 30_000
 """How long appends are sent alone after a shared request was refused. The node may have been updated by then."""
@@ -83,7 +83,7 @@ class SharedAppends:
         self._transport = transport
         self._now_ms = transport.options.clock.monotonic_ms
         self._gathered: list[_Append] = []
-        self._room = asyncio.Semaphore(APPENDS_AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_APPENDS)
         self._in_flight: set[asyncio.Task[None]] = set()
         self._refused_ms: int | None = None
 
@@ -93,7 +93,7 @@ class SharedAppends:
         refused = self._refused_ms is not None and append.began_ms < self._refused_ms + REFUSED_MS
         if refused or len(body.raw) > SHAREABLE_BYTES or body.content_type != JSON:
             return await self._transport.call(append.alone())
-        await (self._wait_for_room() if self._room.locked() else self._room.acquire())
+        await (self._wait_for_slot() if self._slots.locked() else self._slots.acquire())
         try:
             await self._gather(append)
             first = await append.first
@@ -101,15 +101,15 @@ class SharedAppends:
                 return first
             return await self._transport.resume(append.alone(), append.began_ms, first)
         finally:
-            self._room.release()
+            self._slots.release()
             if append.request is not None:
                 append.request.leave(append)
 
-    async def _wait_for_room(self) -> None:
+    async def _wait_for_slot(self) -> None:
         timeout_ms = self._transport.options.timeout_ms
         try:
             async with asyncio.timeout(timeout_ms / 1000):
-                await self._room.acquire()
+                await self._slots.acquire()
         except TimeoutError as error:
             raise Timeout(
                 f"this append waited {timeout_ms} ms for earlier ones and was not sent; start fewer appends at once"
@@ -131,7 +131,7 @@ class SharedAppends:
                 self._start(group)
 
     def _start(self, group: list[_Append]) -> None:
-        if len(group) == 1 or len(self._in_flight) >= REQUESTS_AT_ONCE:
+        if len(group) == 1 or len(self._in_flight) >= MAX_SHARED_REQUESTS:
             for append in group:
                 append.first.set_result(None)
             return
@@ -211,7 +211,7 @@ class _SharedRequest:
 
     def _hedge(self) -> None:
         """Let each append also try another node, because this one has not responded in time."""
-        if self._transport.several:
+        if self._transport.has_several_nodes:
             for append in self._appends:
                 append.hand_over(self._node)
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from shoal.client import wire
 from shoal.client.retry import Effect
-from shoal.client.selections import BOUNDLESS, stream_path, whole
+from shoal.client.selections import BOUNDLESS, require_int, stream_path
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
@@ -106,4 +106,4 @@ def _all(stream_id: str) -> str:
 
 
 def _one(stream_id: str, version: int) -> str:
-    return f"{_all(stream_id)}/{whole(version, 'version')}"
+    return f"{_all(stream_id)}/{require_int(version, 'version')}"

@@ -9,7 +9,7 @@ import msgspec
 
 from shoal.base.ids import EventIds, unpack
 from shoal.client import wire
-from shoal.client.retention import explaining_old_nodes
+from shoal.client.retention import explain_missing_archives
 from shoal.client.retry import Effect
 from shoal.client.selections import (
     BOUNDLESS,
@@ -17,9 +17,9 @@ from shoal.client.selections import (
     filter_params,
     fits_parameters,
     path_segment,
+    require_int,
     stream_path,
     time_params,
-    whole,
 )
 from shoal.client.shared_appends import SharedAppends
 from shoal.client.tail import RemoteTail
@@ -92,7 +92,7 @@ class RemoteStreams(Streams):
     ) -> Appended:
         check_writable_stream_id(stream_id, BOUNDLESS)
         write = Write(
-            stream_id, whole(expected_version, "expected_version"), self._prepare(events, "/events")
+            stream_id, require_int(expected_version, "expected_version"), self._prepare(events, "/events")
         )
         body = wire.append_body(write.events, write.expected_version, _optional_int(reuse_ids, "reuse_ids"))
         check_flag("skip_known", skip_known)
@@ -102,7 +102,7 @@ class RemoteStreams(Streams):
             _explain(error, [write])
             raise
         response = wire.decode(reply.body, wire.AppendedResponse)
-        self._transport.saw(response.position)
+        self._transport.record_position(response.position)
         return Appended(
             response.stream_id,
             response.first_version,
@@ -123,7 +123,7 @@ class RemoteStreams(Streams):
         for index, write in enumerate(writes):
             check_writable_stream_id(write.stream_id, BOUNDLESS, f"/writes/{index}/stream_id")
             events = self._prepare(write.events, f"/writes/{index}/events")
-            expected = whole(write.expected_version, f"/writes/{index}/expected_version")
+            expected = require_int(write.expected_version, f"/writes/{index}/expected_version")
             prepared.append(Write(write.stream_id, expected, events))
             reuse_ids.append(_optional_int(write.reuse_ids, f"/writes/{index}/reuse_ids"))
         body = wire.append_many_body(prepared, condition, reuse_ids)
@@ -139,7 +139,7 @@ class RemoteStreams(Streams):
         except ShoalError as error:
             _explain(error, prepared)
             raise
-        self._transport.saw(response.position)
+        self._transport.record_position(response.position)
         return _appended_many(response, prepared)
 
     async def delete(
@@ -147,7 +147,7 @@ class RemoteStreams(Streams):
     ) -> None:
         params = {"hard": "true"} if flag("hard", hard) else {}
         if expected_version != ANY_VERSION:
-            params["expected_version"] = str(whole(expected_version, "expected_version"))
+            params["expected_version"] = str(require_int(expected_version, "expected_version"))
         # Retrying a soft delete could remove events appended in between. No append can follow a hard delete.
         effect = Effect.KEYED if hard and expected_version == ANY_VERSION else Effect.ONCE
         await self._transport.call(Request("DELETE", stream_path(stream_id), effect, params))
@@ -174,7 +174,7 @@ class RemoteStreams(Streams):
         }
         events = size = 0
         while True:
-            batch_size = _SCAVENGE_BATCH if limit is None else whole(limit, "limit") - events
+            batch_size = _SCAVENGE_BATCH if limit is None else require_int(limit, "limit") - events
             fields["limit"] = limit if dry_run else batch_size
             done = await self._remove(f"{stream_path(stream_id)}/scavenge", {}, fields, Scavenged)
             events, size = events + done.events, size + done.bytes
@@ -221,7 +221,7 @@ class RemoteStreams(Streams):
     ) -> wire.T:
         body = wire.plain_body({name: value for name, value in fields.items() if value is not None})
         request = Request("POST", path, Effect.KEYED, params, body)
-        with explaining_old_nodes():
+        with explain_missing_archives():
             return await self._transport.fetch(request, result_type)
 
     # -- one stream ------------------------------------------------------------------------------
@@ -237,9 +237,9 @@ class RemoteStreams(Streams):
         until: Moment | None = None,
         consistency: Consistency | None = None,
     ) -> StreamPage:
-        params = {"limit": str(whole(count, "count")), "direction": direction}
+        params = {"limit": str(require_int(count, "count")), "direction": direction}
         if start is not None:
-            params["from"] = str(whole(start, "start"))
+            params["from"] = str(require_int(start, "start"))
         params |= time_params(since, until)
         page = await self._get(stream_path(stream_id), params, consistency, wire.StreamEvents)
         return StreamPage(page.stream_id, page.version, self._events(page.events), page.next, page.begins_at)
@@ -247,7 +247,7 @@ class RemoteStreams(Streams):
     async def read_event(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Event:
-        path = f"{stream_path(stream_id)}/{whole(version, 'version')}"
+        path = f"{stream_path(stream_id)}/{require_int(version, 'version')}"
         return (await self._get(path, {}, consistency, event_json.ReadEvent)).event()
 
     async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
@@ -281,7 +281,7 @@ class RemoteStreams(Streams):
         history: str | None = None,
     ) -> EventsPage:
         query = check_query(query, BOUNDLESS)
-        body = wire.query_body(query, _optional_int(after, "after"), whole(count, "count"))
+        body = wire.query_body(query, _optional_int(after, "after"), require_int(count, "count"))
         params = time_params(since, until)
         return await self._page(
             Request("POST", "/query", params=params, body=body, consistency=consistency, history=history)
@@ -311,9 +311,10 @@ class RemoteStreams(Streams):
                 consistency=consistency,
                 history=history,
             )
-        params = filter_params(selection) | {"limit": str(whole(count, "count")), "direction": direction}
+        params = filter_params(selection)
+        params |= {"limit": str(require_int(count, "count")), "direction": direction}
         if after is not None:
-            params["after"] = str(whole(after, "after"))
+            params["after"] = str(require_int(after, "after"))
         return await self._page(
             Request("GET", "/events", params=params, consistency=consistency, history=history)
         )
@@ -357,7 +358,7 @@ class RemoteStreams(Streams):
             "system": "true" if system else None,
         }
         params = {name: value for name, value in given.items() if value is not None}
-        params["limit"] = str(whole(count, "count"))
+        params["limit"] = str(require_int(count, "count"))
         return await self._get("/streams", params, consistency, StreamsPage)
 
     # -- requests --------------------------------------------------------------------------------
@@ -378,7 +379,7 @@ class RemoteStreams(Streams):
         return EventsPage(self._events(page.events), page.head, page.next)
 
     def _events(self, events: list[event_json.ReadEvent]) -> list[Event]:
-        self._transport.saw(max([event.position for event in events], default=0))
+        self._transport.record_position(max([event.position for event in events], default=0))
         return [event.event() for event in events]
 
 
@@ -395,7 +396,7 @@ def _explain(error: ShoalError, writes: Sequence[Write]) -> None:
 
 
 def _optional_int(value: int | None, pointer: str) -> int | None:
-    return None if value is None else whole(value, pointer)
+    return None if value is None else require_int(value, pointer)
 
 
 def _appended_many(response: wire.AppendedManyResponse, writes: Sequence[Write]) -> AppendedMany:

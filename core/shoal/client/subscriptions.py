@@ -12,14 +12,14 @@ from typing import Any
 from shoal import response_json
 from shoal.client import wire
 from shoal.client.retry import Effect
-from shoal.client.selections import BOUNDLESS, path_segment, whole
+from shoal.client.selections import BOUNDLESS, path_segment, require_int
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import AlreadyExists, Forbidden, InvalidRequest, NotFound, ShoalError
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.checks import check_events
-from shoal.store.consumer.consumer import PullingConsumer, own_name
+from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.types import (
     Beginning,
     Delivered,
@@ -85,7 +85,7 @@ class RemoteSubscriptions(Subscriptions):
             self,
             lambda: self._create_or_use(type, selector, name, start_from, named),
             name,
-            own_name() if consumer is None else consumer,
+            unique_consumer_name() if consumer is None else consumer,
             store_id=self._store_id,
             now_ms=self._transport.options.clock.monotonic_ms,
             on_attempt=_RetryDelay(self._transport.options).on_attempt,
@@ -164,7 +164,7 @@ class RemoteSubscriptions(Subscriptions):
             return await self.create(type, selector, name, **joined)
         started = {} if start_from is None else {"start_from": start_from}
         fields = {"type": type, "selector": selector} | started | named
-        request = _with_body("PUT", _path(name), Effect.KEYED, fields, needs_history=_is_place(start_from))
+        request = _with_body("PUT", _path(name), Effect.KEYED, fields, needs_history=_is_position(start_from))
         return await self._subscription(request)
 
     async def update(self, name: str, **options: Any) -> Subscription:
@@ -209,11 +209,11 @@ class RemoteSubscriptions(Subscriptions):
     async def pull(
         self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
     ) -> builtins.list[Delivered]:
-        wait_ms = whole(wait_ms, "wait_ms")
-        fields = {"count": whole(count, "count"), "consumer": consumer}
+        wait_ms = require_int(wait_ms, "wait_ms")
+        fields = {"count": require_int(count, "count"), "consumer": consumer}
         while True:
             # With several nodes, split the wait into short requests, to detect a failed node early.
-            slice_ms = min(wait_ms, PULL_SLICE_MS) if self._transport.several else wait_ms
+            slice_ms = min(wait_ms, PULL_SLICE_MS) if self._transport.has_several_nodes else wait_ms
             wait_ms -= slice_ms
             events = await self._pull_slice(name, fields | {"wait_ms": slice_ms})
             if events or wait_ms <= 0:
@@ -242,7 +242,7 @@ class RemoteSubscriptions(Subscriptions):
         return await self._settle(f"{_path(name)}/ack", {"leases": leases})
 
     async def ack_through(self, name: str, position: int) -> int:
-        return await self._settle(f"{_path(name)}/ack", {"position": whole(position, "position")})
+        return await self._settle(f"{_path(name)}/ack", {"position": require_int(position, "position")})
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
         check_events(events, BOUNDLESS)
@@ -259,7 +259,7 @@ class RemoteSubscriptions(Subscriptions):
     ) -> int:
         fields: dict[str, Any] = {"leases": leases, "action": action}
         if delay_ms is not None:
-            fields["delay_ms"] = whole(delay_ms, "delay_ms")
+            fields["delay_ms"] = require_int(delay_ms, "delay_ms")
         if reason:
             fields["reason"] = reason
         return await self._settle(f"{_path(name)}/nack", fields)
@@ -275,7 +275,7 @@ class RemoteSubscriptions(Subscriptions):
     # -- parked events and progress --------------------------------------------------------------
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
-        params = {"after": str(whole(after, "after")), "limit": str(whole(count, "count"))}
+        params = {"after": str(require_int(after, "after")), "limit": str(require_int(count, "count"))}
         page = await self._transport.fetch(
             Request("GET", f"{_path(name)}/parked", params=params), wire.ParkedEvents
         )
@@ -291,7 +291,7 @@ class RemoteSubscriptions(Subscriptions):
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
         request = _with_body(
-            "POST", f"{_path(name)}/reset", Effect.ONCE, {"to": to}, needs_history=_is_place(to)
+            "POST", f"{_path(name)}/reset", Effect.ONCE, {"to": to}, needs_history=_is_position(to)
         )
         return await self._subscription(request)
 
@@ -322,7 +322,7 @@ def _with_body(
 
 
 def _change_parked(name: str, action: str, **numbers: int | None) -> Request:
-    params = {key: str(whole(value, key)) for key, value in numbers.items() if value is not None}
+    params = {key: str(require_int(value, key)) for key, value in numbers.items() if value is not None}
     # Effect.ONCE, because a retry would also affect events that were parked after the first attempt.
     return Request(
         "POST", f"{_path(name)}/parked/{action}", Effect.ONCE, params, needs_history="position" in params
@@ -334,7 +334,7 @@ def _definition(kind: Any, selector: Any) -> Definition:
     return round_numbers(make_definition(kind, selector, None, BOUNDLESS))
 
 
-def _is_place(start: Beginning | int | None) -> bool:
+def _is_position(start: Beginning | int | None) -> bool:
     """Return whether `start` refers to a specific event position, which a restore or recovery may invalidate."""
     return isinstance(start, int) and start > 0
 

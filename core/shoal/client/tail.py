@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint
-from shoal.client.selections import filter_params, fits_parameters, stream_path, time_params, whole
+from shoal.client.selections import filter_params, fits_parameters, require_int, stream_path, time_params
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unreachable
@@ -43,7 +43,7 @@ class RemoteTail:
         """Yield the events after position `after` (None: only new events), and one CaughtUp after the stored ones."""
         if after is None:
             after = await self._head() if self._since is None else 0
-        self._position = whole(after, "after")
+        self._position = require_int(after, "after")
         options = self._transport.options
         connected, failures = False, 0
         while True:
@@ -80,7 +80,7 @@ class RemoteTail:
         options = self._transport.options
         now_ms = options.clock.monotonic_ms()
         self._transport.nodes.failed(node, now_ms)
-        if not self._transport.nodes.fresh(now_ms, ()):
+        if not self._transport.nodes.has_untried(now_ms, ()):
             await options.sleep(options.retry.pause_ms(failures, options.random) / 1000)
 
     def _take(self, message: Message) -> Event | CaughtUp | None:
@@ -98,7 +98,7 @@ class RemoteTail:
         if event.position <= self._position:
             return None
         self._position = event.position
-        self._transport.saw(event.position)
+        self._transport.record_position(event.position)
         return (
             event
             if self._matches is None or self._matches(event.stream_id, event.event_type, event.tags)

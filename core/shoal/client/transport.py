@@ -12,7 +12,7 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.client import wire
-from shoal.client.http_request import HISTORY, HttpExchange, Outgoing, Reply, Sending
+from shoal.client.http_request import HISTORY, HttpExchange, Outgoing, Reply, SendState
 from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
@@ -20,7 +20,7 @@ from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error
 from shoal.errors import InvalidRequest, OtherHistory, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
 from shoal.types import JSON, Consistency
 
-CALLS_AT_ONCE = 100
+MAX_CONCURRENT_CALLS = 100
 """The maximum number of concurrent calls of one client, not counting live reads and long polls."""
 _READS = (Effect.NONE, Effect.LEASED)
 _NODE_FAILURES = (Unreachable, Timeout, ShuttingDown)
@@ -91,7 +91,7 @@ class HttpTransport:
         )
         self._path = store_path
         self._exchange = exchange
-        self._slots = asyncio.Semaphore(CALLS_AT_ONCE)
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         self._watch = LivenessCheck(self._probe, options.attempt_ms)
 
     async def close(self) -> None:
@@ -102,11 +102,11 @@ class HttpTransport:
         await self._exchange.close()
 
     @property
-    def several(self) -> bool:
+    def has_several_nodes(self) -> bool:
         """Whether there is more than one node."""
         return len(self.nodes) > 1
 
-    def saw(self, position: int) -> None:
+    def record_position(self, position: int) -> None:
         """Record that the client has seen `position`. Later reads from any node include all events up to it."""
         self.seen_position = max(self.seen_position, position)
 
@@ -121,13 +121,13 @@ class HttpTransport:
     async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Reply:
         """Like `call`, for a call that began at `began_ms`. `first` is its attempt that has failed or is overdue."""
         outgoing = self._outgoing(request)
-        if request.wait_ms:  # `CALLS_AT_ONCE` does not limit long polls: a consumer has only one
+        if request.wait_ms:  # `MAX_CONCURRENT_CALLS` does not limit long polls: a consumer has only one
             return await self._attempts(request, outgoing, began_ms).run()
         if not self._slots.locked():
             await self._slots.acquire()  # this does not wait, so it needs no timer
         elif reply := await self._wait_for_slot(request.effect, began_ms, first):
             return reply
-        sending = Sending()
+        sending = SendState()
         try:
             if first is not None:
                 return await self._attempts(request, outgoing, began_ms).resume(first)
@@ -159,8 +159,8 @@ class HttpTransport:
         )
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Reply:
-        """Make one attempt, which does not count towards `CALLS_AT_ONCE`. Raises ShoalError."""
-        return await self._send(self._outgoing(request), node, timeout_ms, Sending())
+        """Make one attempt, which does not count towards `MAX_CONCURRENT_CALLS`. Raises ShoalError."""
+        return await self._send(self._outgoing(request), node, timeout_ms, SendState())
 
     def _outgoing(self, request: Request) -> Outgoing:
         """Prepare a request, and refresh the member list if that is due."""
@@ -176,7 +176,7 @@ class HttpTransport:
         )
 
     async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Reply | None:
-        """Take a slot once fewer than `CALLS_AT_ONCE` calls are in progress.
+        """Take a slot once fewer than `MAX_CONCURRENT_CALLS` calls are in progress.
 
         If the call times out before that, return the response to `first` if there is one, or raise the final error.
         """
@@ -186,7 +186,7 @@ class HttpTransport:
                 await self._slots.acquire()
         except TimeoutError as cause:
             error: ShoalError = Timeout(
-                f"{CALLS_AT_ONCE} calls are already in flight, and none finished within {timeout_ms} ms"
+                f"{MAX_CONCURRENT_CALLS} calls are already in flight, and none finished within {timeout_ms} ms"
             )
             if first is None:
                 raise error from cause
@@ -223,14 +223,14 @@ class HttpTransport:
         ) as response:
             self._record_response(node, response.headers)
             self.history = self.history or response.headers.get(HISTORY, "")
-            async with self._watch.over(node, response):
+            async with self._watch.monitor(node, response):
                 yield response.content.iter_any()
 
     async def _probe(self, node: Endpoint) -> bool:
         """Return whether the node responds. If it is the only node, return True without probing."""
         limit_ms = self.options.attempt_ms
         try:
-            if self.several:
+            if self.has_several_nodes:
                 await self._exchange.send(node.url, Outgoing("GET", "/livez"), limit_ms, limit_ms)
         except (Timeout, Unreachable):
             return False
@@ -243,7 +243,7 @@ class HttpTransport:
         reply = await self._exchange.send(node.url, Outgoing("GET", "/v1/cluster"), limit_ms, limit_ms)
         return reply.body
 
-    async def _send(self, outgoing: Outgoing, node: Endpoint, timeout_ms: int, sending: Sending) -> Reply:
+    async def _send(self, outgoing: Outgoing, node: Endpoint, timeout_ms: int, sending: SendState) -> Reply:
         connect_ms = self.options.connect_timeout_ms
         try:
             reply = await self._exchange.send(node.url, outgoing, timeout_ms, connect_ms, sending)
@@ -263,7 +263,7 @@ class HttpTransport:
     def _record_response(self, node: Endpoint, headers: Mapping[str, str]) -> None:
         self.nodes.responded(node, headers.get("Shoal-Node"), headers.get("Shoal-Role"))
         position = headers.get("Shoal-Position", "")
-        self.saw(int(position) if position.isascii() and position.isdigit() else 0)
+        self.record_position(int(position) if position.isascii() and position.isdigit() else 0)
 
     def _params(self, request: Request) -> Mapping[str, str]:
         """Return the request's query parameters. Raises InvalidRequest if a caller passed something other than text.
@@ -276,14 +276,15 @@ class HttpTransport:
         for name in params:
             if not isinstance(value := params[name], str):
                 raise InvalidRequest(f"{name} must be a str, not {type(value).__name__}", pointer=name)
-        if request.effect is not Effect.NONE or request.of_node or not self.several or not self.seen_position:
+        reads_store = request.effect is Effect.NONE and not request.of_node
+        if not (reads_store and self.has_several_nodes and self.seen_position):
             return params
         return {**params, "wait_for": str(self.seen_position), "wait_ms": str(self.options.attempt_ms // 2)}
 
 
-class _Attempt(NamedTuple):
+class _InFlight(NamedTuple):
     node: Endpoint
-    sending: Sending
+    sending: SendState
 
 
 class _Attempts:
@@ -297,7 +298,7 @@ class _Attempts:
         self,
         nodes: NodePool,
         options: Options,
-        send: Callable[[Endpoint, int, Sending], Awaitable[Reply]],
+        send: Callable[[Endpoint, int, SendState], Awaitable[Reply]],
         on_failure: Callable[[], None],
         closed: Callable[[], bool],
         request: Request,
@@ -319,7 +320,7 @@ class _Attempts:
         self._attempt_count = 0
         self._failures = 0
         self._tried: set[Endpoint] = set()
-        self._open: dict[asyncio.Future[Reply], _Attempt] = {}
+        self._open: dict[asyncio.Future[Reply], _InFlight] = {}
         self._unknown = False
         self._returned_error: ShoalError | None = None
 
@@ -328,14 +329,14 @@ class _Attempts:
         self._start()
         return await self._continue()
 
-    async def take_over(self, node: Endpoint, timeout_ms: int, sending: Sending) -> Reply:
+    async def take_over(self, node: Endpoint, timeout_ms: int, sending: SendState) -> Reply:
         """Like `run`, for a first attempt at `node` that `HttpExchange.try_post` may have begun."""
         self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
         return await self._continue(overdue=self._options.attempt_ms <= sending.waited_ms < timeout_ms)
 
     async def resume(self, first: Attempt) -> Reply:
         """Like `run`, after a first attempt that has failed or is overdue."""
-        sending = Sending()
+        sending = SendState()
         sending.connected = True  # this is not known, so assume that the node has the request
         self._add(first.reply, first.node, sending)
         return await self._continue(overdue=not first.reply.done())
@@ -366,13 +367,13 @@ class _Attempts:
         if self._effect is Effect.ONCE:
             # This request must not go to two nodes at once, so split the timeout among the nodes in case one hangs.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
-        sending = Sending()
+        sending = SendState()
         self._add(asyncio.ensure_future(self._send(node, timeout_ms + self._wait_ms, sending)), node, sending)
 
-    def _add(self, reply: asyncio.Future[Reply], node: Endpoint, sending: Sending) -> None:
+    def _add(self, reply: asyncio.Future[Reply], node: Endpoint, sending: SendState) -> None:
         self._tried.add(node)
         self._attempt_count += 1
-        self._open[reply] = _Attempt(node, sending)
+        self._open[reply] = _InFlight(node, sending)
 
     def _hedge_after_s(self) -> float | None:
         """Return how long to wait before another node is tried too, or None if no other node may be tried."""
@@ -449,7 +450,7 @@ class _Attempts:
 
     def _pause_ms(self, error: ShoalError, now_ms: int) -> int:
         """Return the pause before the next attempt. It is 0 if an untried node is available, except after TooBusy."""
-        if not isinstance(error, TooBusy) and self._nodes.fresh(now_ms, self._tried):
+        if not isinstance(error, TooBusy) and self._nodes.has_untried(now_ms, self._tried):
             return 0
         options, rounds = self._options, max(1, self._failures // len(self._nodes))
         return options.retry.pause_after(error, rounds, options.random)

@@ -67,22 +67,22 @@ def test_a_busy_node_is_picked_only_if_there_is_no_other() -> None:
 
 def test_discovered_members_come_and_go_and_configured_urls_stay() -> None:
     nodes = NodePool(["a"])
-    nodes.learn({"A": "a", "B": "b", "C": "c"}, "C")
+    nodes.update_members({"A": "a", "B": "b", "C": "c"}, "C")
     assert {nodes.pick(0).url for _ in range(3)} == {"a", "b", "c"}
     assert nodes.pick(0, leader_first=True).url == "c"
-    nodes.learn({"B": "b"}, None)
+    nodes.update_members({"B": "b"}, None)
     assert {nodes.pick(0).url for _ in range(3)} == {"a", "b"}
-    nodes.learn({}, None)
+    nodes.update_members({}, None)
     assert {nodes.pick(0).url for _ in range(3)} == {"a"}
     assert len(nodes) == 1
 
 
 def test_the_backoff_of_a_member_survives_a_refresh() -> None:
     nodes = NodePool(["a"])
-    nodes.learn({"A": "a", "B": "b"}, None)
+    nodes.update_members({"A": "a", "B": "b"}, None)
     b = next(node for node in nodes.by_availability(0) if node.url == "b")
     nodes.failed(b, 0)
-    nodes.learn({"A": "a", "B": "b"}, None)
+    nodes.update_members({"A": "a", "B": "b"}, None)
     assert nodes.by_availability(0)[-1] is b
     assert [nodes.pick(10).url for _ in range(2)] == ["a", "a"]
 
@@ -91,8 +91,8 @@ def test_a_node_that_responds_at_a_configured_url_is_not_added_under_its_adverti
     nodes = NodePool(["given"])
     given = nodes.pick(0)
     nodes.responded(given, "A", "follower")
-    nodes.learn({"A": "own", "B": "b"}, None)
+    nodes.update_members({"A": "own", "B": "b"}, None)
     assert {node.url for node in nodes.by_availability(0)} == {"given", "b"}
     nodes.failed(given, 0)
-    nodes.learn({"A": "own", "B": "b"}, None)
+    nodes.update_members({"A": "own", "B": "b"}, None)
     assert {node.url for node in nodes.by_availability(0)} == {"given", "own", "b"}

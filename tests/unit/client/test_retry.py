@@ -101,12 +101,12 @@ def test_the_node_whose_backoff_ends_first_is_picked_when_all_have_failed() -> N
     nodes.failed(one, 0)
     nodes.failed(other, 10)
     assert nodes.pick(20) is one
-    assert not nodes.fresh(20, set())
+    assert not nodes.has_untried(20, set())
 
 
 def test_a_node_not_yet_tried_in_this_call_comes_first() -> None:
     nodes = NodePool(["a", "b"])
     tried = {nodes.pick(0)}
-    assert nodes.fresh(0, tried)
+    assert nodes.has_untried(0, tried)
     nodes.pick(0)
     assert nodes.pick(0, tried).url == "b"

@@ -218,7 +218,7 @@ async def test_a_cancelled_append_is_not_retried_and_the_others_continue(clients
 
 
 async def test_appends_beyond_the_limit_wait_and_are_not_applied_if_they_time_out(clients, monkeypatch):
-    monkeypatch.setattr(shared_appends, "APPENDS_AT_ONCE", 2)
+    monkeypatch.setattr(shared_appends, "MAX_CONCURRENT_APPENDS", 2)
     async with ScriptedNode(storing(), storing(), hang_up) as node:
         assert await streams_of(start(clients.connect(node), "abcd")) == "abcd"
         assert [len(appends_in(seen)) for seen in node.seen] == [2, 2]
@@ -232,7 +232,7 @@ async def test_appends_beyond_the_limit_wait_and_are_not_applied_if_they_time_ou
 
 
 async def test_appends_are_sent_alone_while_too_many_shared_requests_are_in_flight(clients, monkeypatch):
-    monkeypatch.setattr(shared_appends, "REQUESTS_AT_ONCE", 1)
+    monkeypatch.setattr(shared_appends, "MAX_SHARED_REQUESTS", 1)
     async with ScriptedNode(storing()) as node:
         await asyncio.gather(*start(clients.connect(node), "a" * (APPENDS_PER_REQUEST + 2)))
     assert Counter(targets(node)) == {SHARED: 1, "a": 2}

@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from shoal.client import RetryPolicy, small_post
-from shoal.client.http_request import HttpExchange, Outgoing, Sending
+from shoal.client.http_request import HttpExchange, Outgoing, SendState
 from shoal.errors import OutcomeUnknown, ShuttingDown, Timeout, TooBusy
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.tcp_server import tcp_server
@@ -188,7 +188,7 @@ async def test_closing_the_client_ends_the_append_in_flight(clients):
 
 
 async def test_a_request_that_is_continued_is_not_sent_again_and_times_out():
-    exchange, outgoing, sending = HttpExchange(None), Outgoing("POST", "/", body=b"{}"), Sending()
+    exchange, outgoing, sending = HttpExchange(None), Outgoing("POST", "/", body=b"{}"), SendState()
     async with raw_node([stored(0)], []) as node:
         await exchange.send(node.url, outgoing, 60_000, 60_000)
         assert await exchange.try_post(node.url, outgoing, 10, sending) is None

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from shoal.client import RetryPolicy
-from shoal.client.transport import CALLS_AT_ONCE
+from shoal.client.transport import MAX_CONCURRENT_CALLS
 from shoal.errors import OutcomeUnknown, Timeout, Unreachable
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, StreamWrite
 from tests.support.fakes.scripted_node import ScriptedNode, event_stream, json_response, never_respond
@@ -21,7 +21,7 @@ STORED = json_response(
     {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201
 )
 EVENT = NewEvent("happened", {"n": 1})
-MANY = CALLS_AT_ONCE + 5
+MANY = MAX_CONCURRENT_CALLS + 5
 
 
 @pytest.fixture
@@ -76,11 +76,11 @@ async def test_concurrent_calls_are_limited_and_unsent_ones_are_not_applied(clie
         store = clients.connect(node, timeout_ms=300, retry=RetryPolicy(attempts=1_000, base_ms=0))
         writes = [StreamWrite("s", ANY_VERSION, [EVENT])]
         calls = [asyncio.create_task(store.streams.append_many(writes)) for _ in range(MANY)]
-        unsent = await asyncio.gather(*calls[CALLS_AT_ONCE:], return_exceptions=True)
-        await until(lambda: len({seen.body for seen in node.seen}) >= CALLS_AT_ONCE)
+        unsent = await asyncio.gather(*calls[MAX_CONCURRENT_CALLS:], return_exceptions=True)
+        await until(lambda: len({seen.body for seen in node.seen}) >= MAX_CONCURRENT_CALLS)
         clients.clock.advance(300)
-        sent = await asyncio.gather(*calls[:CALLS_AT_ONCE], return_exceptions=True)
-    assert len({seen.body for seen in node.seen}) == CALLS_AT_ONCE
+        sent = await asyncio.gather(*calls[:MAX_CONCURRENT_CALLS], return_exceptions=True)
+    assert len({seen.body for seen in node.seen}) == MAX_CONCURRENT_CALLS
     assert {type(error) for error in sent} == {OutcomeUnknown}
     assert {(type(error), error.outcome) for error in unsent} == {(Timeout, "not-applied")}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from shoal.errors import AlreadyExists, TooBusy
-from shoal.model.delivery.window import NOBODY, Grant
+from shoal.model.delivery.window import NO_GRANT, Grant
 from shoal.types import SubscriptionOptions
 
 MAX_CONSUMERS = 1_000
@@ -17,7 +17,7 @@ class _Consumer:
     def __init__(self) -> None:
         self.busy = False
         self.seen_ms = 0
-        self.grant = NOBODY
+        self.grant = NO_GRANT
         self.last_activity = (0, 0)
         self.leased: set[int] = set()
         self.waited_for = ""
@@ -75,7 +75,7 @@ class Consumers:
             consumer.busy = False
             consumer.seen_ms = now_ms
 
-    def receive(self, grant: Grant, now_ms: int) -> None:
+    def record_activity(self, grant: Grant, now_ms: int) -> None:
         """Record activity: the consumer has acked, nacked or extended an event of `grant`."""
         grant.last_seen_ms = now_ms
         consumer = self._known.get(grant.consumer)
@@ -125,7 +125,7 @@ class Consumers:
         """Return whether the consumer is active and not late."""
         return self.is_active(name, options) and not self.is_late(name)
 
-    def newly_waits_for(self, name: str) -> str | None:
+    def unreported_active(self, name: str) -> str | None:
         """Return the name of the active consumer, for which the standby consumer `name` is waiting.
 
         Return None if an earlier call has already reported that same active consumer to `name`.

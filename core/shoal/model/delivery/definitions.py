@@ -30,7 +30,7 @@ OPERATOR_PREFIX: Final = "$"
 """In a payload selector, a key with this prefix is always an operator, never a key of the event's data."""
 
 ORDERING: Final = ("$gt", "$gte", "$lt", "$lte")
-MOST_DEPTH: Final = 64
+MAX_DEPTH: Final = 64
 """The maximum nesting depth of a selector, which bounds recursion in matching. Events may be nested deeper."""
 
 _SELECTOR = "/selector"
@@ -38,7 +38,7 @@ _OPERATORS = (*ORDERING, "$ne", "$in", "$exists")
 _TYPES: tuple[str, ...] = get_args(SubscriptionType)
 _DEFAULTS = SubscriptionOptions()
 _DAY_MS = 86_400_000
-_WHOLE = {
+_INTEGER_RANGES = {
     "ack_timeout_ms": (100, _DAY_MS),
     "max_in_flight": (1, 100_000),
     "max_retries": (0, 1_000),
@@ -50,8 +50,8 @@ _CHOICES: dict[str, tuple[str, ...]] = {
     "strategy": get_args(Strategy),
     "ack_durability": get_args(AckDurability),
 }
-_HOLD_MS = 10 * 365 * _DAY_MS
-_BACKOFFS = 32
+_MAX_HOLD_MS = 10 * 365 * _DAY_MS
+_MAX_BACKOFFS = 32
 
 _encode = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 
@@ -102,8 +102,8 @@ def _check_option(name: Any, value: Any) -> Any:
     if name not in SubscriptionOptions.__struct_fields__:
         where = escape_key(name) if isinstance(name, str) else _describe(name)
         raise InvalidRequest(f"there is no option {_describe(name)}", pointer=f"/{where}")
-    if name in _WHOLE:
-        return _check_whole(value, *_WHOLE[name], name)
+    if name in _INTEGER_RANGES:
+        return _check_integer(value, *_INTEGER_RANGES[name], name)
     if name in _CHOICES:
         if value not in _CHOICES[name]:
             known = ", ".join(_CHOICES[name])
@@ -121,15 +121,16 @@ def _check_ordered(value: Any) -> bool:
 def _check_backoff(value: Any) -> tuple[int, ...]:
     if not isinstance(value, (list, tuple)):
         raise InvalidRequest(f"backoff_ms must be a list, not {_describe(value)}", pointer="/backoff_ms")
-    if len(value) > _BACKOFFS:
+    if len(value) > _MAX_BACKOFFS:
         raise InvalidRequest(
-            f"backoff_ms has {len(value)} delays, but at most {_BACKOFFS} are allowed", pointer="/backoff_ms"
+            f"backoff_ms has {len(value)} delays, but at most {_MAX_BACKOFFS} are allowed",
+            pointer="/backoff_ms",
         )
-    return tuple(_check_whole(each, 0, _DAY_MS, f"backoff_ms/{index}") for index, each in enumerate(value))
+    return tuple(_check_integer(each, 0, _DAY_MS, f"backoff_ms/{index}") for index, each in enumerate(value))
 
 
 def _check_hold(value: Any) -> int | None:
-    return None if value is None else _check_whole(value, 1, _HOLD_MS, "retention_hold_max_ms")
+    return None if value is None else _check_integer(value, 1, _MAX_HOLD_MS, "retention_hold_max_ms")
 
 
 _CHECKED_OPTIONS: dict[str, Callable[[Any], Any]] = {
@@ -139,7 +140,7 @@ _CHECKED_OPTIONS: dict[str, Callable[[Any], Any]] = {
 }
 
 
-def _check_whole(value: Any, least: int, most: int, name: str) -> int:
+def _check_integer(value: Any, least: int, most: int, name: str) -> int:
     if type(value) is not int or not least <= value <= most:
         raise InvalidRequest(
             f"{name} must be a whole number from {least} to {most}, not {_describe(value)}",
@@ -215,7 +216,7 @@ def _check_payload(selector: Any, limits: Limits) -> Any:
             pointer=_SELECTOR,
         )
     _check_count(selector, limits)
-    limits = msgspec.structs.replace(limits, depth=min(limits.depth, MOST_DEPTH))
+    limits = msgspec.structs.replace(limits, depth=min(limits.depth, MAX_DEPTH))
     raw, content_type = encode_value(selector, limits, _SELECTOR)
     if content_type is None:
         check_json(raw, limits, _SELECTOR)

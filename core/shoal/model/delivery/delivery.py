@@ -23,8 +23,8 @@ from shoal.model.delivery.lease_tokens import Lease, expired, first_tokens
 from shoal.model.delivery.leased_ranges import LeasedRanges
 from shoal.model.delivery.parked_streams import ParkedStreams
 from shoal.model.delivery.ready_queues import ReadyQueues
-from shoal.model.delivery.settlement import ENDED_THE_NODE, PASSED, Settlement, UnreplicatedChanges, parked
-from shoal.model.delivery.window import LEASED, NOBODY, READY, SETTLING, WAITING, Grant, Item, Window
+from shoal.model.delivery.settlement import NODE_STOPPED, OVERTAKEN, Settlement, UnreplicatedChanges, parked
+from shoal.model.delivery.window import LEASED, NO_GRANT, READY, SETTLING, WAITING, Grant, Item, Window
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.types import NackAction, SubscriptionOptions
@@ -60,7 +60,7 @@ class Delivery:
         """Whether parked events are due for replay but have not been loaded yet."""
         self._missed_replays = False
         self._now_ms = 0
-        self._passed: dict[int, Item] = {}
+        self._overtaken: dict[int, Item] = {}
         self._window = Window()
         self._ready_queues = ReadyQueues(self.options)
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
@@ -198,13 +198,13 @@ class Delivery:
             joins = self._parked.joins(item.stream_id)
             self._park(item, "behind an earlier parked event of the same stream", joins=joins)
         elif item.suspect and item.failures > self.options.max_retries:
-            self._park_stream_from(item, ENDED_THE_NODE)
+            self._park_stream_from(item, NODE_STOPPED)
         else:
             item.row = row
             self._with_rows.append(item)
-            self._keep_if_extended(item)
+            self._honour_extension(item)
 
-    def _keep_if_extended(self, item: Item) -> None:
+    def _honour_extension(self, item: Item) -> None:
         """Postpone the event's delivery while a lease that was extended under an earlier leader is still valid."""
         due_ms = self._extended.get(item.position, 0)
         if item.state == READY and due_ms > self._now_ms:
@@ -228,7 +228,7 @@ class Delivery:
                 item.replay = True
                 item.suspect = position <= self._suspect_replays_through
                 self._add(item)
-                self._keep_if_extended(item)
+                self._honour_extension(item)
             elif known.state == SETTLING:
                 self._missed_replays = True
 
@@ -238,7 +238,7 @@ class Delivery:
         self._suspect_replays_through = 0
         self._parked.resume()
 
-    def forget_rows(self) -> None:
+    def free_rows(self) -> None:
         """Free the stored rows of events that are not leased. A row is read again when its event is delivered."""
         for item in self._with_rows:
             if item.state != LEASED:
@@ -314,7 +314,7 @@ class Delivery:
             first = leased[0]
             first.grant.current, first.reached = first, True
             first.grant.ahead.extend(leased[1:])
-            self._window.at(first, LEASED, first.due_ms)
+            self._window.set_deadline(first, LEASED, first.due_ms)
 
     def _needs_isolation(self, item: Item) -> bool:
         """Whether to send the event alone because it may crash the node. A crash then counts against no other event."""
@@ -339,11 +339,11 @@ class Delivery:
         if not item.replay and item.position > self._highest:
             self._highest = item.position
         if item.suspect:
-            self._record(item, item.failures + 1, ENDED_THE_NODE, replaying=False)
+            self._record(item, item.failures + 1, NODE_STOPPED, replaying=False)
             if self._needs_isolation(item):
                 self._isolated = item
 
-    def handed_out(self, items: Iterable[Item]) -> None:
+    def mark_sent(self, items: Iterable[Item]) -> None:
         """Update the delivery counters for leased events that are being sent to their consumer."""
         for item in items:
             self.delivered += 1
@@ -365,7 +365,7 @@ class Delivery:
         for lease in leases:
             item = self._window.get(lease.position)
             if item is not None and lease == self.lease_of(item):
-                self.give_back((item,))
+                self.release((item,))
 
     def drop_deleted(self, items: Iterable[Item]) -> None:
         """Mark these leased events as done, because they were deleted and cannot be delivered."""
@@ -383,7 +383,7 @@ class Delivery:
         items = [item for item in found if item is not None]
         if lost and items:
             items[0].pending_failure = "its consumer was lost"
-        self.give_back(items)
+        self.release(items)
 
     def expire(self, now_ms: int) -> list[str]:
         """End expired leases and retry delays. Remove the consumers that timed out, and return their names."""
@@ -394,7 +394,7 @@ class Delivery:
             if item.due_ms > now_ms:
                 continue  # an earlier iteration of this loop has postponed the item's deadline
             if item.state == WAITING:
-                self._ready_queues.again(item)
+                self._ready_queues.add_redelivery(item)
             elif item.state == LEASED:
                 self._expire_lease(item)
         gone = self.consumers.timed_out(now_ms, self.options.consumer_timeout_ms)
@@ -414,7 +414,7 @@ class Delivery:
         if item is grant.current:
             again_ms = self.consumers.last_seen_ms(grant) + self.options.ack_timeout_ms
             if again_ms > self._now_ms:
-                self._window.at(item, LEASED, again_ms)
+                self._window.set_deadline(item, LEASED, again_ms)
                 return
             if item.failures >= self.options.max_retries and self.consumers.is_latest_call(grant):
                 self._start_timeout(item)
@@ -425,18 +425,18 @@ class Delivery:
             self.consumers.mark_late(grant, self._now_ms)
         if item in lapsed:
             item.pending_failure = f"not acked in {self.options.ack_timeout_ms} ms"
-        self.give_back(lapsed)
-        self._take_back_behind(item)
+        self.release(lapsed)
+        self._release_later_events(item)
 
     def _note_activity(self, item: Item) -> None:
         """Record that the consumer is working on `item`, and renew its expired leases that nobody else took."""
         grant = item.grant
-        if grant is NOBODY:
+        if grant is NO_GRANT:
             return
-        self.consumers.receive(grant, self._now_ms)
+        self.consumers.record_activity(grant, self._now_ms)
         if grant.late and self.consumers.is_known(grant.consumer):
             for each in grant.lapsed:
-                if each.state == READY and each.grant is grant and self._ready_queues.may_return(each):
+                if each.state == READY and each.grant is grant and self._ready_queues.may_lease_again(each):
                     each.pending_failure = ""
                     self._lease(each, grant)
         grant.late, grant.lapsed = False, []
@@ -463,7 +463,7 @@ class Delivery:
         if acked is None:
             return False
         grant, positions = acked
-        self.consumers.receive(grant, now_ms)
+        self.consumers.record_activity(grant, now_ms)
         self.consumers.remove_leases(grant.consumer, positions)
         self._now_ms = now_ms
         self.in_flight -= len(tokens)
@@ -486,7 +486,7 @@ class Delivery:
         due_ms = now_ms + self.options.ack_timeout_ms
         for item in items:
             self._note_activity(item)
-        lost = {item.position for item in items if item.state != LEASED and item.grant is not NOBODY}
+        lost = {item.position for item in items if item.state != LEASED and item.grant is not NO_GRANT}
         if lost:
             raise expired(lease for lease in leases if lease.position in lost)
         self._extended.update(dict.fromkeys(early, due_ms))
@@ -537,7 +537,7 @@ class Delivery:
                 pointer="position",
             )
         self._split_ranges()
-        aside = [item for item in self._passed.values() if item.position <= position]
+        aside = [item for item in self._overtaken.values() if item.position <= position]
         self._settle_all(item for item in [*aside, *self._window.through(position)] if item.taken)
 
     def ack_items(self, items: Sequence[Item]) -> None:
@@ -565,8 +565,8 @@ class Delivery:
             self._pause(item, self._now_ms + pause_ms)
         else:
             self._withdraw(item)
-            self._ready_queues.again(item)
-        self._take_back_behind(item)
+            self._ready_queues.add_redelivery(item)
+        self._release_later_events(item)
 
     # -- transitions of one event ----------------------------------------------------------------
 
@@ -575,9 +575,9 @@ class Delivery:
         self._window.add(item, chained=self.options.ordered)
         self._ready_queues.add(item)
         if not item.replay:
-            self._ready_queues.fresh(item)
+            self._ready_queues.add_new(item)
             return
-        self._ready_queues.again(item)
+        self._ready_queues.add_redelivery(item)
         if self.options.ordered:
             self._parked.replayed(item)
             if self._parked.stops(item.stream_id):
@@ -602,7 +602,7 @@ class Delivery:
     def _start_timeout(self, item: Item) -> None:
         """Start or restart the ack timeout of an event that the consumer has reached."""
         item.reached = True
-        self._window.at(item, LEASED, self._now_ms + self.options.ack_timeout_ms)
+        self._window.set_deadline(item, LEASED, self._now_ms + self.options.ack_timeout_ms)
 
     def _unlease(self, item: Item) -> None:
         """Remove the event from the leases of its consumer."""
@@ -623,22 +623,22 @@ class Delivery:
     def _pause(self, item: Item, until_ms: int) -> None:
         """Do not deliver the event before `until_ms`."""
         self._withdraw(item)
-        self._window.at(item, WAITING, until_ms)
+        self._window.set_deadline(item, WAITING, until_ms)
 
-    def give_back(self, items: Iterable[Item]) -> None:
+    def release(self, items: Iterable[Item]) -> None:
         """Make leased events ready again without counting a failure, since the consumer may not have seen them."""
         for item in items:
             if item.state == LEASED:
                 self._withdraw(item)
-                self._ready_queues.again(item)
+                self._ready_queues.add_redelivery(item)
                 if item.suspect:
                     self._record(item, item.failures, "is delivered again", replaying=True)
 
-    def _take_back_behind(self, item: Item) -> None:
+    def _release_later_events(self, item: Item) -> None:
         """End the leases of later events in the stream of `item`, so that they are redelivered after `item`."""
         # Only an ordered subscription links an event to the next one in its stream.
         if item.after is not None:
-            self.give_back(item.later())
+            self.release(item.later())
 
     def _settle(self, item: Item) -> None:
         """Mark an event as done. Until that is replicated, no other consumer may take over the event's stream."""
@@ -649,7 +649,7 @@ class Delivery:
         if state == LEASED:
             self._unlease(item)
             self._changes.settle(item, LEASED, item.due_ms)
-            self._ready_queues.let_pass(item)
+            self._ready_queues.unblock_next(item)
         else:
             self._ready_queues.drop(item, ready=state == READY)
             self._changes.settle(item, READY, 0)
@@ -686,7 +686,7 @@ class Delivery:
         else:
             self._changes.attempts[item.position] = failures
 
-    def _pass_unsettled(self, through: int) -> None:
+    def _overtake_unsettled(self, through: int) -> None:
         """Let the checkpoint move past the unacknowledged events up to position `through`.
 
         This bounds the number of acks that are tracked beyond the checkpoint. So that the unacknowledged events are not
@@ -694,14 +694,14 @@ class Delivery:
         """
         for item in list(self._window.through(through)):
             if item.state == READY and item.attempt == item.failures:
-                self._park(item, PASSED, joins=True)
+                self._park(item, OVERTAKEN, joins=True)
             elif item.state != SETTLING:
                 if self.options.ordered:
                     self._parked.parked(item, joins=True)
                     self._parked.replayed(item)
                 item.replay = True
-                self._passed[item.position] = item
-                self._record(item, item.failures, PASSED, replaying=True)
+                self._overtaken[item.position] = item
+                self._record(item, item.failures, OVERTAKEN, replaying=True)
 
     def expect_skipped(self, streams: Mapping[int, str]) -> None:
         """Record that a command to skip parked events was proposed. `streams` maps their positions to stream ids.
@@ -732,7 +732,7 @@ class Delivery:
         """Return the pending changes as one batch to replicate. Only one batch may be in flight."""
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
-            self._pass_unsettled(through)
+            self._overtake_unsettled(through)
         self._ranges.propose()
         first = self._window.first_unsettled() or self._ranges.first_unsettled()
         return self._changes.begin(max(self.checkpoint, self.scanned if first is None else first - 1))
@@ -748,7 +748,7 @@ class Delivery:
                     self._ready_queues.free(item)
                 self._ready_queues.remove(item)
                 self._window.remove(item)
-                self._passed.pop(position, None)
+                self._overtaken.pop(position, None)
         if any(each.replaying and each.position in settlement.before for each in settlement.park):
             self.replays_wanted = True
 
@@ -782,12 +782,12 @@ class Delivery:
     def _restore(self, item: Item, *, was_leased: bool, lease_valid: bool) -> None:
         if was_leased and lease_valid and self.consumers.is_known(item.consumer):
             item.reached = True
-            self._window.at(item, LEASED, item.due_ms)
+            self._window.set_deadline(item, LEASED, item.due_ms)
             self.consumers.add_leases(item.consumer, (item.position,))
             self.in_flight += 1
             return
         item.state = WAITING
         if was_leased:
             self._ready_queues.free(item)
-        self._ready_queues.again(item)
-        self._take_back_behind(item)
+        self._ready_queues.add_redelivery(item)
+        self._release_later_events(item)

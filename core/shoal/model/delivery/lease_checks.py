@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from shoal.errors import InvalidRequest, NoLeader
 from shoal.model.delivery.lease_tokens import Lease, expired
 from shoal.model.delivery.settlement import UnreplicatedChanges
-from shoal.model.delivery.window import NOBODY, SETTLING, Item, Window
+from shoal.model.delivery.window import NO_GRANT, SETTLING, Item, Window
 
 
 class LeaseChecks:
@@ -69,7 +69,7 @@ class LeaseChecks:
             return False
         if lease.term == self._term:
             return item.since <= lease.attempt <= item.attempt
-        return item.grant is NOBODY
+        return item.grant is NO_GRANT
 
     def _is_early(self, lease: Lease, scanned: int) -> bool:
         known = lease.life != self._life or lease.position <= scanned or self.is_settled(lease.position)

@@ -13,11 +13,11 @@ from typing import Final
 from shoal.model.delivery.window import LEASED, READY, SETTLING, Item, Window
 from shoal.types import SubscriptionOptions
 
-ANYBODY: Final = ""
+ANY_CONSUMER: Final = ""
 """Stands for "any consumer" in place of a consumer name. Real names are never empty."""
-SPARE_PLACES: Final = 64
+SPARE_SORT_KEYS: Final = 64
 
-Place = tuple[int, int, str]
+SortKey = tuple[int, int, str]
 """The sort key of a `_Lane`, taken from its first event: (priority, position, lane name).
 
 The priority is 0 for a redelivery and 1 otherwise.
@@ -30,49 +30,49 @@ class _Lane:
     `ready` is the number of ready items. `size` also counts the lane's items in other states, such as leased ones.
     """
 
-    __slots__ = ("again", "fresh", "holders", "home", "place", "ready", "size")
+    __slots__ = ("holders", "new", "queue_name", "ready", "redeliveries", "size", "sort_key")
 
     def __init__(self) -> None:
-        self.again: list[Item] = []
-        self.fresh: deque[Item] = deque()
+        self.redeliveries: list[Item] = []
+        self.new: deque[Item] = deque()
         self.holders: dict[str, int] = {}
-        self.home: str | None = None
-        self.place: Place | None = None
+        self.queue_name: str | None = None
+        self.sort_key: SortKey | None = None
         self.ready = 0
         self.size = 0
 
     def first(self, *, in_order: bool = False) -> Item | None:
         """Return the first ready item. Redeliveries come first, unless `in_order` asks for strict position order."""
-        again, fresh = self._first_again(), None
+        again, fresh = self._first_redelivery(), None
         if again is None or in_order:
-            fresh = self._first_fresh()
+            fresh = self._first_new()
         if again is None or fresh is None:
             return again or fresh
         return min(again, fresh)
 
-    def _first_again(self) -> Item | None:
-        while self.again:
-            item = self.again[0]
+    def _first_redelivery(self) -> Item | None:
+        while self.redeliveries:
+            item = self.redeliveries[0]
             if item.state == READY:
                 return item
-            heappop(self.again).queued = False
+            heappop(self.redeliveries).queued = False
         return None
 
-    def _first_fresh(self) -> Item | None:
-        while self.fresh:
-            item = self.fresh[0]
+    def _first_new(self) -> Item | None:
+        while self.new:
+            item = self.new[0]
             if item.state == READY and not item.queued:
                 return item
-            self.fresh.popleft()
+            self.new.popleft()
         return None
 
     def owner(self) -> str | None:
         """Return the only consumer that may lease this lane's events.
 
-        Return ANYBODY if every consumer may, and None if no consumer may.
+        Return ANY_CONSUMER if every consumer may, and None if no consumer may.
         """
         if not self.holders:
-            return ANYBODY
+            return ANY_CONSUMER
         return next(iter(self.holders)) if len(self.holders) == 1 else None
 
 
@@ -83,7 +83,7 @@ class ReadyQueues:
         self._ordered = options.ordered
         self._by_stream = options.ordered or options.strategy == "by_stream"
         self._lanes: dict[str, _Lane] = {}
-        self._queues: dict[str, list[Place]] = {}
+        self._queues: dict[str, list[SortKey]] = {}
         self._ready: dict[str, int] = {}
         self._call = 0
 
@@ -96,9 +96,9 @@ class ReadyQueues:
             item.call = 0  # the new queues number their batches from 1 again
             queues.add(item)
             if item.state == READY and again:
-                queues.again(item)
+                queues.add_redelivery(item)
             elif item.state == READY:
-                queues.fresh(item)
+                queues.add_new(item)
             elif item.state == LEASED or item.position in held:
                 queues.hold(item)
         return queues
@@ -111,9 +111,9 @@ class ReadyQueues:
     def ready(self, consumer: str) -> tuple[int, int]:
         """Return two counts: the ready items reserved for this consumer, and those available to any consumer."""
         if not self._by_stream:
-            lane = self._lanes.get(ANYBODY)
+            lane = self._lanes.get(ANY_CONSUMER)
             return 0, 0 if lane is None else lane.ready
-        return self._ready.get(consumer, 0), self._ready.get(ANYBODY, 0)
+        return self._ready.get(consumer, 0), self._ready.get(ANY_CONSUMER, 0)
 
     def share(self, consumer: str, consumers: int) -> int:
         """Return how many items the consumer may take, so that all `consumers` competing ones get equal shares."""
@@ -127,25 +127,29 @@ class ReadyQueues:
     def first(self, consumer: str) -> Item | None:
         """The item that the consumer gets next."""
         if not self._by_stream:
-            lane = self._lanes.get(ANYBODY)
+            lane = self._lanes.get(ANY_CONSUMER)
             return None if lane is None else lane.first()
         while True:
-            places = [place for place in (self._head(consumer), self._head(ANYBODY)) if place is not None]
-            if not places:
+            sort_keys = [
+                sort_key
+                for sort_key in (self._head(consumer), self._head(ANY_CONSUMER))
+                if sort_key is not None
+            ]
+            if not sort_keys:
                 return None
-            lane = self._lanes[min(places)[2]]
+            lane = self._lanes[min(sort_keys)[2]]
             item = lane.first(in_order=self._ordered)
             if item is None or not self._ordered or self._follows(item):
                 return item
-            self._place(lane, None, None)  # skip the lane while earlier events of its stream are in flight
+            self._enqueue(lane, None, None)  # skip the lane while earlier events of its stream are in flight
 
-    def may_return(self, item: Item) -> bool:
+    def may_lease_again(self, item: Item) -> bool:
         """Return whether a ready item can go back to its previous consumer without violating its stream's order."""
         if not self._by_stream:
             return True
         before = item.unsettled_before()
         follows = before is None or (before.state == LEASED and before.grant is item.grant)
-        return follows and self._lane(item).owner() in {ANYBODY, item.consumer}
+        return follows and self._lane(item).owner() in {ANY_CONSUMER, item.consumer}
 
     # -- changes of items ------------------------------------------------------------------------
 
@@ -158,26 +162,26 @@ class ReadyQueues:
         lane = self._lane(item)
         lane.size -= 1
         if not lane.size:
-            self._place(lane, None, None)
-            del self._lanes[item.stream_id if self._by_stream else ANYBODY]
+            self._enqueue(lane, None, None)
+            del self._lanes[item.stream_id if self._by_stream else ANY_CONSUMER]
 
-    def fresh(self, item: Item) -> None:
+    def add_new(self, item: Item) -> None:
         """Add an item that is ready for the first time. Such items must be added in the order of their positions."""
         lane = self._lane(item)
-        lane.fresh.append(item)
+        lane.new.append(item)
         self._count(lane, 1)
-        if lane.place is None:
-            self._update_place(item, lane)
+        if lane.sort_key is None:
+            self._reposition(item, lane)
 
-    def again(self, item: Item) -> None:
+    def add_redelivery(self, item: Item) -> None:
         """Queue an item for redelivery, ahead of all items that have never been delivered."""
         item.state = READY
         lane = self._lane(item)
         if not item.queued:
             item.queued = True
-            heappush(lane.again, item)
+            heappush(lane.redeliveries, item)
         self._count(lane, 1)
-        self._update_place(item, lane)
+        self._reposition(item, lane)
 
     def lease(self, item: Item) -> None:
         """Dequeue an item that has just been leased, and reserve its stream for its consumer."""
@@ -191,12 +195,12 @@ class ReadyQueues:
         lane = self._lane(item)
         if ready:
             self._count(lane, -1)
-        self._update_place(item, lane)
+        self._reposition(item, lane)
 
-    def let_pass(self, item: Item) -> None:
+    def unblock_next(self, item: Item) -> None:
         """Let the consumer that acknowledged `item` receive the stream's next event before the ack is replicated."""
         if self._ordered:
-            self._update_place(item, self._lane(item))
+            self._reposition(item, self._lane(item))
 
     def hold(self, item: Item) -> None:
         """Reserve the item's stream for the item's consumer, so that other consumers get none of its events.
@@ -206,7 +210,7 @@ class ReadyQueues:
         if self._by_stream:
             lane = self._lane(item)
             lane.holders[item.consumer] = lane.holders.get(item.consumer, 0) + 1
-            self._update_place(item, lane)
+            self._reposition(item, lane)
 
     def free(self, item: Item) -> None:
         """Undo one call of `hold`. After the last one, the item's stream is no longer reserved for its consumer."""
@@ -215,12 +219,12 @@ class ReadyQueues:
             lane.holders[item.consumer] -= 1
             if not lane.holders[item.consumer]:
                 del lane.holders[item.consumer]
-            self._update_place(item, lane)
+            self._reposition(item, lane)
 
-    # -- lanes and their places ------------------------------------------------------------------
+    # -- lanes and their queues ------------------------------------------------------------------
 
     def _lane(self, item: Item) -> _Lane:
-        name = item.stream_id if self._by_stream else ANYBODY
+        name = item.stream_id if self._by_stream else ANY_CONSUMER
         lane = self._lanes.get(name)
         if lane is None:
             lane = self._lanes[name] = _Lane()
@@ -228,59 +232,61 @@ class ReadyQueues:
 
     def _count(self, lane: _Lane, more: int) -> None:
         lane.ready += more
-        if lane.home is not None:
-            self._ready[lane.home] = self._ready.get(lane.home, 0) + more
+        if lane.queue_name is not None:
+            self._ready[lane.queue_name] = self._ready.get(lane.queue_name, 0) + more
 
-    def _update_place(self, item: Item, lane: _Lane) -> None:
+    def _reposition(self, item: Item, lane: _Lane) -> None:
         """Move the lane to the queue of the consumer that may take its events, sorted by the lane's first event."""
         if not self._by_stream:
             return
         first = lane.first(in_order=self._ordered)
         if first is None or (self._ordered and not self._is_next(first)):
-            self._place(lane, None, None)
+            self._enqueue(lane, None, None)
         else:
-            self._place(lane, lane.owner(), (0 if first.queued else 1, first.position, item.stream_id))
+            self._enqueue(lane, lane.owner(), (0 if first.queued else 1, first.position, item.stream_id))
 
-    def _place(self, lane: _Lane, home: str | None, place: Place | None) -> None:
-        if home is None:
-            place = None
-        if (home, place) == (lane.home, lane.place):
+    def _enqueue(self, lane: _Lane, queue_name: str | None, sort_key: SortKey | None) -> None:
+        if queue_name is None:
+            sort_key = None
+        if (queue_name, sort_key) == (lane.queue_name, lane.sort_key):
             return
-        if home != lane.home:
-            self._move(lane, home)
-        lane.place = place
-        if place is not None and home is not None:
-            queue = self._queues.setdefault(home, [])
-            heappush(queue, place)
-            if len(queue) > 2 * len(self._lanes) + SPARE_PLACES:
-                self._drop_outdated(home)
+        if queue_name != lane.queue_name:
+            self._move(lane, queue_name)
+        lane.sort_key = sort_key
+        if sort_key is not None and queue_name is not None:
+            queue = self._queues.setdefault(queue_name, [])
+            heappush(queue, sort_key)
+            if len(queue) > 2 * len(self._lanes) + SPARE_SORT_KEYS:
+                self._drop_outdated(queue_name)
 
-    def _move(self, lane: _Lane, home: str | None) -> None:
-        if lane.home is not None:
-            self._ready[lane.home] -= lane.ready
-            if not self._ready[lane.home]:  # the lane was the last one in its old queue
-                del self._ready[lane.home]
-                self._queues.pop(lane.home, None)
-        lane.home = home
-        if home is not None:
-            self._ready[home] = self._ready.get(home, 0) + lane.ready
+    def _move(self, lane: _Lane, queue_name: str | None) -> None:
+        if lane.queue_name is not None:
+            self._ready[lane.queue_name] -= lane.ready
+            if not self._ready[lane.queue_name]:  # the lane was the last one in its old queue
+                del self._ready[lane.queue_name]
+                self._queues.pop(lane.queue_name, None)
+        lane.queue_name = queue_name
+        if queue_name is not None:
+            self._ready[queue_name] = self._ready.get(queue_name, 0) + lane.ready
 
-    def _head(self, home: str) -> Place | None:
-        """Return the sort key of the first lane in the queue of consumer `home`. Outdated heap entries are dropped."""
-        queue = self._queues.get(home)
+    def _head(self, queue_name: str) -> SortKey | None:
+        """Return the sort key of the first lane in a consumer's queue. Outdated heap entries are dropped."""
+        queue = self._queues.get(queue_name)
         while queue:
-            if self._is_current(home, queue[0]):
+            if self._is_current(queue_name, queue[0]):
                 return queue[0]
             heappop(queue)
         return None
 
-    def _drop_outdated(self, home: str) -> None:
-        self._queues[home] = list({place for place in self._queues[home] if self._is_current(home, place)})
-        heapify(self._queues[home])
+    def _drop_outdated(self, queue_name: str) -> None:
+        self._queues[queue_name] = list(
+            {sort_key for sort_key in self._queues[queue_name] if self._is_current(queue_name, sort_key)}
+        )
+        heapify(self._queues[queue_name])
 
-    def _is_current(self, home: str, place: Place) -> bool:
-        lane = self._lanes.get(place[2])
-        return lane is not None and lane.home == home and lane.place == place
+    def _is_current(self, queue_name: str, sort_key: SortKey) -> bool:
+        lane = self._lanes.get(sort_key[2])
+        return lane is not None and lane.queue_name == queue_name and lane.sort_key == sort_key
 
     def _is_next(self, item: Item) -> bool:
         """Whether the item is next in its stream.

@@ -19,8 +19,8 @@ If there are more, the oldest unacknowledged events are parked for redelivery, s
 """
 
 # These reasons are stored with parked events.
-ENDED_THE_NODE: Final = "the node stopped while the event was being delivered"
-PASSED: Final = "still unacknowledged after many later events were processed"
+NODE_STOPPED: Final = "the node stopped while the event was being delivered"
+OVERTAKEN: Final = "still unacknowledged after many later events were processed"
 
 
 class Settlement(msgspec.Struct, frozen=True):

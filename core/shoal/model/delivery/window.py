@@ -18,8 +18,8 @@ LEASED: Final = 2
 SETTLING: Final = 3
 """The event was acknowledged, skipped or parked on this node, but that change is not replicated yet."""
 
-SPARE_DUES: Final = 256
-"""The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DUES` entries."""
+SPARE_DEADLINES: Final = 256
+"""The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DEADLINES` entries."""
 
 
 class Grant:
@@ -53,7 +53,7 @@ class Grant:
         return self.current
 
 
-NOBODY: Final = Grant("")
+NO_GRANT: Final = Grant("")
 """The placeholder in `Item.grant` for an event that this node has never leased."""
 
 
@@ -106,7 +106,7 @@ class Item:
         self.attempt = failures
         self.row: Row | None = None
         self.state = READY
-        self.grant = NOBODY
+        self.grant = NO_GRANT
         self.since = failures + 1
         self.due_ms = 0
         self.reached = False
@@ -249,12 +249,12 @@ class Window:
 
     # -- due times -------------------------------------------------------------------------------
 
-    def at(self, item: Item, state: int, due_ms: int) -> None:
+    def set_deadline(self, item: Item, state: int, due_ms: int) -> None:
         """Put the item into `state` until `due_ms`."""
         item.state = state
         item.due_ms = due_ms
         heappush(self._due, (due_ms, item.position))
-        if len(self._due) > 2 * len(self._items) + SPARE_DUES:
+        if len(self._due) > 2 * len(self._items) + SPARE_DEADLINES:
             self._due = [(each.due_ms, each.position) for each in self._items.values() if _is_timed(each)]
             heapify(self._due)
 

@@ -14,7 +14,7 @@ from typing import Any, Literal, Self, TypeVar
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import LeaseExpired, NotFound, ShoalError, ShuttingDown
 from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
-from shoal.store.consumer.worker_pool import Handler, Pool, reason_of
+from shoal.store.consumer.worker_pool import Handler, Pool, nack_reason
 from shoal.types import Delivered, NackAction, Subscription, SubscriptionOptions
 
 WAIT_MS = 10_000
@@ -33,12 +33,12 @@ T = TypeVar("T")
 _LEFT = "this consumer was left when its `async with` block ended; call subscribe again"
 
 
-def own_name() -> str:
+def unique_consumer_name() -> str:
     """Return a unique consumer name that begins with the host name."""
     return f"{socket.gethostname()[:64]}-{secrets.token_hex(4)}"
 
 
-class Pace:
+class BatchSizer:
     """Decides how many events to ask for, so that they are processed long before their leases expire."""
 
     def __init__(self, options: SubscriptionOptions, least: int = 1) -> None:
@@ -61,7 +61,7 @@ class Pace:
         """Note that the store accepted an ack or extension at `now_ms`, which renews the remaining leases."""
         self._renewed_ms = now_ms
 
-    def run_out(self, now_ms: int) -> bool:
+    def may_have_expired(self, now_ms: int) -> bool:
         """Return whether the batch's leases may have expired, so that other consumers may have its events."""
         return now_ms - self._renewed_ms >= self._lease_ms
 
@@ -84,7 +84,7 @@ class Acks:
         self._settle = send
         self._now_ms = now_ms
         self._waiting: dict[str, None] = {}
-        self._dead: list[str] = []
+        self._expired: list[str] = []
         self._idle_ms = now_ms()
         self._sending = asyncio.Lock()
         self.limit = WAITING_ACKS
@@ -108,7 +108,7 @@ class Acks:
             while leases := list(self._waiting):
                 await self._send(leases)
             self.idle()
-            dead, self._dead = self._dead, []
+            dead, self._expired = self._expired, []
         if dead:
             raise LeaseExpired(
                 f"{len(dead)} events were acked after their leases expired, and will be delivered again",
@@ -125,7 +125,7 @@ class Acks:
         except LeaseExpired as error:
             named = set(error.facts.get("leases") or ())
             leases = [lease for lease in leases if lease in named] or leases
-            self._dead += leases
+            self._expired += leases
         for lease in leases:
             self._waiting.pop(lease, None)
 
@@ -159,7 +159,7 @@ class PullingConsumer(Consumer):
         self._store_id = store_id
         self._now_ms = now_ms
         self._options = SubscriptionOptions()
-        self._pace = Pace(self._options)
+        self._sizer = BatchSizer(self._options)
         self._on_attempt = on_attempt
         self._keep_alive = keep_alive
         self._keep_alive_task: asyncio.Task[None] | None = None
@@ -167,7 +167,7 @@ class PullingConsumer(Consumer):
         self._state: Literal["new", "entered", "left"] = "new"
         self._iterating = False
         self._buffer: deque[Delivered] = deque()
-        self._handed: Delivered | None = None
+        self._current: Delivered | None = None
         self._last_lease = ""
         self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
 
@@ -181,7 +181,7 @@ class PullingConsumer(Consumer):
         if self._state != "new":
             raise RuntimeError("a consumer can only be entered once; call subscribe again")
         self._options = (await self._create()).options
-        self._pace = Pace(self._options)
+        self._sizer = BatchSizer(self._options)
         self._state = "entered"
         if self._keep_alive is not None:
             sending = self._keep_alive(self.name, self.consumer)
@@ -208,9 +208,9 @@ class PullingConsumer(Consumer):
                 _unless_gone, partial(self._subscriptions.leave, self.name, self.consumer)
             )
             # The `async with` block raised an exception while it was processing this event.
-            if failure is not None and self._handed is not None:
-                nack = partial(self._subscriptions.nack, self.name, [self._handed.lease], "retry", None)
-                steps.push_async_callback(_unless_gone, partial(nack, reason_of(failure)))
+            if failure is not None and self._current is not None:
+                nack = partial(self._subscriptions.nack, self.name, [self._current.lease], "retry", None)
+                steps.push_async_callback(_unless_gone, partial(nack, nack_reason(failure)))
             steps.push_async_callback(_unless_gone, self.flush)
             if self._pulling is not None:
                 await cancel_and_wait(self._pulling)
@@ -227,10 +227,10 @@ class PullingConsumer(Consumer):
             if self._acks.due(now_ms):
                 await self.flush()
                 await self._fill()
-            elif not self._buffer or self._pace.run_out(now_ms):
+            elif not self._buffer or self._sizer.may_have_expired(now_ms):
                 await self._fill()
-            self._handed = self._buffer.popleft()
-            return self._handed
+            self._current = self._buffer.popleft()
+            return self._current
         finally:
             self._iterating = False
 
@@ -250,7 +250,7 @@ class PullingConsumer(Consumer):
         if self._buffer and self.is_overdue:
             leases = [event.lease for event in self._buffer]
             try:
-                lost = await self.keep(leases)
+                lost = await self.extend_leases(leases)
             except NotFound:
                 # Either the node is too old to support `extend`, or the subscription was deleted. The next pull reports
                 # a deletion.
@@ -266,7 +266,7 @@ class PullingConsumer(Consumer):
         If the caller is cancelled, the pull continues in the background, and the next `_fetch` uses its result.
         """
         if self._pulling is None:
-            self._pace.consumed(self._now_ms())
+            self._sizer.consumed(self._now_ms())
             self._pulling = asyncio.create_task(self._pull(), name=f"pull {self.name}")
         await asyncio.wait([self._pulling])
         done, self._pulling = self._pulling, None
@@ -276,12 +276,12 @@ class PullingConsumer(Consumer):
         if events:
             self._buffer.extend(events)
             self._last_lease = events[-1].lease
-            self._pace.fetched(len(events), fetched_ms)
-            self._acks.limit = max(WAITING_ACKS, self._pace.count)
+            self._sizer.fetched(len(events), fetched_ms)
+            self._acks.limit = max(WAITING_ACKS, self._sizer.count)
         self._acks.idle()
 
     async def _pull(self) -> tuple[list[Delivered], int]:
-        pull = partial(self._subscriptions.pull, self.name, self._pace.count, WAIT_MS, self.consumer)
+        pull = partial(self._subscriptions.pull, self.name, self._sizer.count, WAIT_MS, self.consumer)
         return await self._retrying(pull), self._now_ms()
 
     async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
@@ -300,7 +300,7 @@ class PullingConsumer(Consumer):
 
     async def _ack_leases(self, leases: list[str]) -> int:
         checkpoint = await self._retrying(partial(self._subscriptions.ack_leases, self.name, leases))
-        self._pace.renewed(self._now_ms())
+        self._sizer.renewed(self._now_ms())
         return checkpoint
 
     # -- settling --------------------------------------------------------------------------------
@@ -309,7 +309,7 @@ class PullingConsumer(Consumer):
         # This method sends acks in batches, so it may raise LeaseExpired for an event that was acked in an earlier
         # call.
         self._check_not_left()
-        self._handed = None
+        self._current = None
         due = self._acks.add(event.lease)
         # Flush the ack of a redelivered event at once, so that repeated crashes cannot keep losing it. Also flush while
         # a pull is waiting for events, because the next ack may be a long way off.
@@ -321,7 +321,7 @@ class PullingConsumer(Consumer):
     ) -> None:
         # This method sends the queued acks first, so it may raise LeaseExpired for one of those events too.
         self._check_not_left()
-        self._handed = None
+        self._current = None
         expired: LeaseExpired | None = None
         try:
             await self.flush()
@@ -335,7 +335,7 @@ class PullingConsumer(Consumer):
 
     async def extend(self, event: Delivered) -> None:
         self._check_not_left()
-        if await self.keep([event.lease]):
+        if await self.extend_leases([event.lease]):
             raise LeaseExpired(
                 f"event {event.version} of {event.stream_id!r} was delivered again", leases=[event.lease]
             )
@@ -343,9 +343,9 @@ class PullingConsumer(Consumer):
     @property
     def is_overdue(self) -> bool:
         """Whether the leases may have expired, because the store has received no ack or extension in time."""
-        return self._pace.run_out(self._now_ms())
+        return self._sizer.may_have_expired(self._now_ms())
 
-    async def keep(self, leases: Sequence[str]) -> set[str]:
+    async def extend_leases(self, leases: Sequence[str]) -> set[str]:
         """Extend `leases`, and return those that were lost because their events were delivered again."""
         kept, lost = list(leases), set[str]()
         while kept:
@@ -356,7 +356,7 @@ class PullingConsumer(Consumer):
                 kept = [lease for lease in kept if lease not in lost]
             else:
                 break
-        self._pace.renewed(self._now_ms())
+        self._sizer.renewed(self._now_ms())
         return lost
 
     async def flush(self) -> None:
@@ -376,7 +376,7 @@ class PullingConsumer(Consumer):
         self._begin_iterating()
         try:
             pool = Pool(self, handler, self._options, max_work_ms, self._now_ms, self._store_id)
-            self._pace.least = self._options.pool_size
+            self._sizer.least = self._options.pool_size
             while True:
                 # Ignore LeaseExpired: it only means that some acks came too late and their events were redelivered.
                 with suppress(LeaseExpired):
@@ -385,7 +385,7 @@ class PullingConsumer(Consumer):
                 self._buffer.clear()
                 await pool.handle(events)
         finally:
-            self._pace.least = 1
+            self._sizer.least = 1
             self._iterating = False
 
 

@@ -36,7 +36,7 @@ class Settler(Protocol):
 
     async def ack(self, event: Delivered) -> None: ...
     async def nack(self, event: Delivered, *, reason: str) -> None: ...
-    async def keep(self, leases: Sequence[str]) -> Collection[str]:
+    async def extend_leases(self, leases: Sequence[str]) -> Collection[str]:
         """Extend `leases`, and return those that have already expired."""
 
 
@@ -108,7 +108,7 @@ class Pool:
             event.lease for worker in self._workers if worker.since_ms > since_ms for event in worker.events
         ]
         try:
-            self._lost.update(await self._settler.keep(kept) if kept else ())
+            self._lost.update(await self._settler.extend_leases(kept) if kept else ())
         # Let the handlers continue. If the error is permanent, acking their events will raise the same error.
         except ShoalError as error:
             _log.info("subscription %r: the leases could not be extended: %s", self._settler.name, error)
@@ -163,7 +163,7 @@ class Pool:
             if failure is None:
                 await self._settler.ack(event)
             else:
-                await self._settler.nack(event, reason=reason_of(failure))
+                await self._settler.nack(event, reason=nack_reason(failure))
         except LeaseExpired:
             _log.warning(
                 "subscription %r: the lease on %s@%d or an earlier event expired, so that event was redelivered. "
@@ -173,7 +173,7 @@ class Pool:
             )
 
 
-def reason_of(error: Exception) -> str:
+def nack_reason(error: Exception) -> str:
     """Return the error as text for a nack, truncated to REASON_BYTES at a character boundary."""
     text = repr(error).replace("\0", "\\0")
     return text.encode(errors="backslashreplace")[:REASON_BYTES].decode(errors="ignore")

@@ -29,7 +29,7 @@ from shoal.types import Delivered, NackAction
 PAUSE_S = 1
 """How long consumers wait before they try again, after a `Settle` command has failed."""
 REPLAY_ROWS = 1_000
-ADVANCE = 100_000
+CHECKPOINT_LAG_POSITIONS = 100_000
 """Save the checkpoint when it lags by this many positions, so that a restart need not scan them again."""
 
 _log = logging.getLogger(__name__)
@@ -216,7 +216,7 @@ class Dispatcher:
         batch: list[Delivered] = []
         while not batch and delivery is self.delivery:
             if not delivery.consumers.is_active(consumer, delivery.options):
-                active = delivery.consumers.newly_waits_for(consumer)
+                active = delivery.consumers.unreported_active(consumer)
                 if active is not None:
                     _log.info(
                         "subscription %r: consumer %r waits until the active consumer %r leaves, disconnects, or is "
@@ -259,7 +259,7 @@ class Dispatcher:
                 if tokens:
                     return Delivered.of_rows(rows, tokens), []
             items = delivery.lease(consumer, count, self._context.now_ms())
-            delivery.forget_rows()
+            delivery.free_rows()
             if items or not self._can_read_more(delivery):
                 return [], items
             wanted = count
@@ -273,7 +273,7 @@ class Dispatcher:
         try:
             rows = await self._rows_of(delivery, items)
             if len(rows) < len(items):
-                delivery.give_back([item for item in items if item.position not in rows])
+                delivery.release([item for item in items if item.position not in rows])
                 self._wake()
             if delivery.must_record(items):
                 await asyncio.shield(self._replicate_soon())
@@ -285,10 +285,10 @@ class Dispatcher:
                     for item in items
                     if item.position in rows
                 ]
-                delivery.handed_out(item for item in items if item.position in rows and item.state == LEASED)
+                delivery.mark_sent(item for item in items if item.position in rows and item.state == LEASED)
         finally:
             if not batch:
-                delivery.give_back(items)
+                delivery.release(items)
                 self._wake()
         return batch
 
@@ -296,7 +296,7 @@ class Dispatcher:
         if delivery.unreplicated:
             # An event is parked automatically if an earlier event of its stream is parked. Replicate such changes.
             self._replicate()
-        if delivery.reached - delivery.checkpoint >= ADVANCE:
+        if delivery.reached - delivery.checkpoint >= CHECKPOINT_LAG_POSITIONS:
             self._replicate_soon()
 
     async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
@@ -461,7 +461,7 @@ class Dispatcher:
             await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(positions))
         return checkpoint
 
-    def give_back(self, leases: Sequence[Lease]) -> None:
+    def release(self, leases: Sequence[Lease]) -> None:
         """Release the leases of events that did not reach their consumer."""
         self.delivery.return_leases(leases)
         self._wake()

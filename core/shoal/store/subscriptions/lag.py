@@ -87,7 +87,7 @@ class Lag:
             del self._blocks[0]
         self.reached = self._searched
 
-    def outdate(self) -> None:
+    def invalidate(self) -> None:
         """Note that matching events may have been deleted."""
         self._deletes += 1
         for block in self._blocks:

@@ -11,7 +11,7 @@ MAX_EXTENDED: Final = 10_000
 """The most lease extensions that are tracked per subscription. The oldest are dropped first."""
 
 
-class Extensions:
+class LeaseExtensions:
     """Tracks the events whose leases were extended since their subscription was created or last reset.
 
     Leases exist only in the leader's memory. When the leader fails, a consumer with a long task cannot extend its lease
@@ -37,7 +37,7 @@ class Extensions:
         """Forget a subscription that was deleted."""
         self._extended.pop(name, None)
 
-    def kept(self, state: SubscriptionState) -> dict[int, int]:
+    def deadlines(self, state: SubscriptionState) -> dict[int, int]:
         """Map the position of each event with a recently extended lease to a deadline.
 
         A new leader does not redeliver the event before that deadline, so that the consumer can extend the lease again.

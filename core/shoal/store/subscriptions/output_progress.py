@@ -26,7 +26,7 @@ from shoal.model.machine.subscriptions import (
 from shoal.model.rows import POSITION, STREAM_ID, Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES
-from shoal.store.subscriptions.dispatcher import ADVANCE
+from shoal.store.subscriptions.dispatcher import CHECKPOINT_LAG_POSITIONS
 from shoal.store.subscriptions.source import Source
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 
@@ -67,9 +67,9 @@ class OutputFeed:
         rows = await self._source.next(count)
         # Read the next batch of a backlog while this one is being sent.
         self._reading = asyncio.create_task(self._source.fill(count)) if len(rows) == count else None
-        # The scan found only events that this output does not send. Save the checkpoint only every ADVANCE positions,
+        # The scan found only events that this output does not send. Save the checkpoint only when it lags far behind,
         # so that an idle output does not wear out the SD card.
-        if not rows and self._source.scanned - self._checkpoint >= ADVANCE:
+        if not rows and self._source.scanned - self._checkpoint >= CHECKPOINT_LAG_POSITIONS:
             await self.finish([], {})
         return rows
 

@@ -44,14 +44,14 @@ from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
 from shoal.store.common.checks import check_events, check_range, page_size
-from shoal.store.consumer.consumer import PullingConsumer, own_name
+from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.retention_holds import hold_expired_us, selects_stream
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions.ack_writer import POSITION_BYTES
 from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher, blocked_streams
 from shoal.store.subscriptions.lag import Lag
-from shoal.store.subscriptions.lease_extensions import Extensions
+from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.store.subscriptions.output_progress import OutputProgress
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
@@ -94,7 +94,7 @@ class LocalSubscriptions(Subscriptions):
         self._streams = streams
         self._wakeups = WakeupIndex()
         self.outputs = OutputProgress(context, self._wakeups)
-        self._extensions = Extensions(context.now_ms)
+        self._extensions = LeaseExtensions(context.now_ms)
         self._dispatchers: dict[str, Dispatcher] = {}
         self._counts: dict[str, tuple[int, int]] = {}
         self._lags: dict[str, Lag] = {}
@@ -116,7 +116,7 @@ class LocalSubscriptions(Subscriptions):
             dispatcher.unblock(stream_id)
         for lag in self._lags.values():
             if selects_stream(lag.selector, stream_id):
-                lag.outdate()
+                lag.invalidate()
 
     def changed(self, change: SubscriptionChange) -> None:
         """Update the local state after a subscription was changed or deleted."""
@@ -336,7 +336,7 @@ class LocalSubscriptions(Subscriptions):
             self,
             create,
             name,
-            own_name() if consumer is None else consumer,
+            unique_consumer_name() if consumer is None else consumer,
             now_ms=self._context.now_ms,
             store_id=self._context.name,
         )
@@ -430,7 +430,7 @@ class LocalSubscriptions(Subscriptions):
 
     async def give_back(self, name: str, leases: Sequence[str]) -> None:
         """Release the leases of events that could not be sent to their consumer. This does not count as a failure."""
-        (await self._dispatcher(name)).give_back([read_lease(token) for token in leases])
+        (await self._dispatcher(name)).release([read_lease(token) for token in leases])
 
     async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
         """Keep a consumer registered for `wait_ms`. Cancelling the call removes the consumer at once.
@@ -485,7 +485,7 @@ class LocalSubscriptions(Subscriptions):
                 selector,
                 resumed=resumed,
                 blocked=blocked,
-                extended=self._extensions.kept(state),
+                extended=self._extensions.deadlines(state),
             )
         return self._dispatchers[name]
 

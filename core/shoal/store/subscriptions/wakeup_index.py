@@ -23,13 +23,13 @@ class Listener(Protocol):
         """Handle a new row that may match. The same row may be delivered more than once."""
 
 
-REMEMBERED: Final = 8_192
-"""The most stream ids and matching patterns, in total, that `Patterns` caches. A full cache is cleared."""
+MAX_CACHED: Final = 8_192
+"""The most stream ids and matching patterns, in total, that `PatternCache` caches. A full cache is cleared."""
 SPARE: Final = 64
 """How many stream patterns stay compiled without a listener, since a consumer often reconnects soon."""
 
 
-class Patterns:
+class PatternCache:
     """Caches the patterns that match each stream id. `wanted` is a live view of the patterns with a listener."""
 
     def __init__(self, wanted: Collection[str]) -> None:
@@ -38,7 +38,7 @@ class Patterns:
         self._found: dict[str, Sequence[str]] = {}
         self._size = 0
 
-    def want(self, pattern: str) -> None:
+    def add(self, pattern: str) -> None:
         """Compile and add a stream pattern. It stays compiled at least as long as it has a listener."""
         if pattern in self._known:
             return
@@ -52,7 +52,7 @@ class Patterns:
         found = self._found.get(stream_id)
         if found is None:
             found = [pattern for pattern, matches in self._known.items() if matches(stream_id)]
-            if self._size > REMEMBERED:
+            if self._size > MAX_CACHED:
                 self._forget()
             self._found[stream_id] = found
             self._size += 1 + len(found)
@@ -70,7 +70,7 @@ class WakeupIndex:
         self._listeners: dict[str, dict[str, dict[Listener, None]]] = {
             kind: {} for kind in ("stream", "type", "tag", "prefix", "pattern", "any")
         }
-        self._patterns = Patterns(self._listeners["pattern"])
+        self._patterns = PatternCache(self._listeners["pattern"])
         self._lengths: dict[int, int] = {}
         self._count = 0
 
@@ -82,7 +82,7 @@ class WakeupIndex:
             if kind == "prefix" and not listeners:
                 self._lengths[len(key)] = self._lengths.get(len(key), 0) + 1
             elif kind == "pattern":
-                self._patterns.want(key)
+                self._patterns.add(key)
             listeners[listener] = None
 
     def leave(self, routes: Routes, listener: Listener) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.model.delivery.definitions import MOST_DEPTH, make_definition, make_options
+from shoal.model.delivery.definitions import MAX_DEPTH, make_definition, make_options
 from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import Definition
 from shoal.types import MAX_VERSION, Limits, SubscriptionOptions
@@ -174,8 +174,8 @@ def test_an_unknown_operator_is_refused_with_the_list_of_operators() -> None:
 def test_selector_depth_is_limited_like_data_and_never_exceeds_64() -> None:
     assert encoded("event_payload", nested(3), Limits(depth=3)) == '{"a":{"a":{"a":1}}}'
     assert "deep" in refused("event_payload", nested(4), limits=Limits(depth=3)).detail
-    assert encoded("event_payload", nested(MOST_DEPTH), Limits(depth=1_000))
-    assert "deep" in refused("event_payload", nested(MOST_DEPTH + 1), limits=Limits(depth=1_000)).detail
+    assert encoded("event_payload", nested(MAX_DEPTH), Limits(depth=1_000))
+    assert "deep" in refused("event_payload", nested(MAX_DEPTH + 1), limits=Limits(depth=1_000)).detail
 
 
 @pytest.mark.parametrize(

@@ -366,8 +366,8 @@ def test_events_that_were_never_sent_do_not_count_as_delivered() -> None:
     bench = Bench("aa")
     delivery = bench.delivery
     items = delivery.lease("c", 2, 0)
-    delivery.handed_out(items[:1])
-    delivery.give_back(items)
+    delivery.mark_sent(items[:1])
+    delivery.release(items)
     assert (delivery.delivered, delivery.redeliveries) == (1, 0)
     assert bench.lease() == [1, 2]
     assert (delivery.delivered, delivery.redeliveries) == (3, 1)
@@ -450,7 +450,7 @@ def test_the_counters_follow_leases_and_settlements() -> None:
 def test_rows_are_kept_only_for_leased_events() -> None:
     bench = Bench("aa")
     (item,) = bench.delivery.lease("c", 1, 0)
-    bench.delivery.forget_rows()
+    bench.delivery.free_rows()
     assert item.row is not None
     assert bench.delivery.find([("a", 2)])["a", 2].row is None
 

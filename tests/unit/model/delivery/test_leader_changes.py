@@ -6,7 +6,7 @@ import pytest
 
 from shoal.errors import LeaseExpired
 from shoal.model.delivery.lease_tokens import Lease
-from shoal.model.delivery.settlement import ENDED_THE_NODE
+from shoal.model.delivery.settlement import NODE_STOPPED
 from tests.support.fixtures.delivery import Bench
 
 HEAD = 1_000
@@ -175,7 +175,7 @@ def test_a_poison_event_is_parked_and_its_neighbours_are_not() -> None:
             bench.settle()
             bench.ack(*taken)
         bench.settle()  # the node crashes here
-    assert bench.replica.parked == {2: ("a", 3, False, ENDED_THE_NODE)}
+    assert bench.replica.parked == {2: ("a", 3, False, NODE_STOPPED)}
     assert bench.replica.state.checkpoint == 3
 
 
@@ -213,7 +213,7 @@ def test_a_replayed_event_that_crashes_the_node_stays_parked() -> None:
     assert [item.position for item in items] == [1]
     assert bench.delivery.must_record(items)
     bench.settle()
-    assert bench.replica.parked[1] == ("a", 2, False, ENDED_THE_NODE)
+    assert bench.replica.parked[1] == ("a", 2, False, NODE_STOPPED)
     bench.restart()
     assert bench.lease() == [2]
     bench.settle()
@@ -375,7 +375,7 @@ def test_a_new_generation_begins_with_the_same_consumers_and_no_leases() -> None
     bench = Bench("aa", "one", "two")
     old = bench.delivery
     items = old.lease("one", 1, 0)
-    old.handed_out(items)
+    old.mark_sent(items)
     old.ack(bench.tokens(1), 0, HEAD)
     old.take_settlement()
     bench.replica.reset("beginning")
@@ -384,7 +384,7 @@ def test_a_new_generation_begins_with_the_same_consumers_and_no_leases() -> None
     new.offer(bench.rows, 2)
     assert bench.lease("one") == [1, 2]
     old.revert(0)
-    old.give_back(items)
+    old.release(items)
     assert new.consumers.leased("one") == 2
     assert (new.in_flight, new.waiting) == (2, 0)
 

@@ -42,7 +42,7 @@ class Leader:
     def step(self) -> tuple[Any, ...]:
         """Make one call, and return all that can be observed without splitting the ranges."""
         usual = [self.pull, self.ack_in_order, self.ack_in_order, self.replicate, self.replicate, self.wait]
-        rare = [self.ack, self.nack, self.extend, self.leave, self.change, self.give_back]
+        rare = [self.ack, self.nack, self.extend, self.leave, self.change, self.release]
         rare += [self.ack_through, self.find, self.is_settled, self.positions, self.restart, self.replay]
         call = self.random.choice(usual if self.random.random() < 0.85 else rare)
         try:
@@ -67,7 +67,7 @@ class Leader:
             delivery.offer(() if batch else rows, 2 * (after + len(rows)))
             if not batch:
                 items = delivery.lease(name, count, self.now_ms)
-                delivery.handed_out(items)
+                delivery.mark_sent(items)
                 batch = [delivery.lease_of(item).token for item in items]
             # End the batch. Otherwise `ready` counts events that only this batch could have taken, but not for a range.
             delivery._ready_queues.begin_call()
@@ -103,7 +103,7 @@ class Leader:
     def extend(self) -> None:
         self.delivery.extend(self.some_leases(), self.now_ms, self.replica.position)
 
-    def give_back(self) -> None:
+    def release(self) -> None:
         self.delivery.return_leases(self.some_leases())
 
     def ack_through(self) -> None:

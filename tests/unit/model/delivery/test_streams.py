@@ -93,7 +93,7 @@ def test_stale_queue_entries_do_not_accumulate() -> None:
     bench.append("b")
     for _ in range(500):
         assert bench.lease("two", 1) == [1]
-        bench.delivery.give_back([bench.delivery._window.get(1)])
+        bench.delivery.release([bench.delivery._window.get(1)])
     assert len(bench.delivery._ready_queues._queues[""]) < 200
 
 
@@ -453,7 +453,7 @@ def test_a_redelivery_gets_a_new_lease_token() -> None:
     for _ in range(3):
         bench.lease()
         given += bench.tokens(1)
-        bench.delivery.give_back([bench.delivery._window.get(1)])
+        bench.delivery.release([bench.delivery._window.get(1)])
     bench.lease()
     bench.nack(1, action="park")
     bench.settle()

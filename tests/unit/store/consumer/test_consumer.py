@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from shoal.errors import LeaseExpired, NotFound, ShuttingDown, Timeout, TooBusy, Unreachable
-from shoal.store.consumer.consumer import Pace, own_name
+from shoal.store.consumer.consumer import BatchSizer, unique_consumer_name
 from shoal.types import SubscriptionOptions
 from tests.support.fakes.scripted_consumer import ScriptedSubscriptions, batch, delivered
 
@@ -121,14 +121,14 @@ async def test_events_are_pulled_again_if_the_node_cannot_extend_leases():
 
 
 async def test_generated_consumer_names_are_unique():
-    assert own_name() != own_name()
+    assert unique_consumer_name() != unique_consumer_name()
 
 
 # -- batch size --------------------------------------------------------------------------------------
 
 
-def pace(**options: int) -> Pace:
-    return Pace(SubscriptionOptions(**{"ack_timeout_ms": 1_000, **options}))
+def pace(**options: int) -> BatchSizer:
+    return BatchSizer(SubscriptionOptions(**{"ack_timeout_ms": 1_000, **options}))
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_a_short_consumer_timeout_also_shrinks_the_batch():
     measured.fetched(32, 0)
     measured.consumed(101)
     assert measured.count == 16
-    assert not measured.run_out(401)  # the consumer timeout alone does not expire the leases
+    assert not measured.may_have_expired(401)  # the consumer timeout alone does not expire the leases
 
 
 def test_the_batch_size_stays_within_its_limits():

@@ -6,7 +6,7 @@ import pytest
 
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState
 from shoal.store.subscriptions import lease_extensions
-from shoal.store.subscriptions.lease_extensions import Extensions
+from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.types import SubscriptionOptions
 from tests.support.fixtures.subscription_changes import subscription
 
@@ -16,7 +16,7 @@ class Receiver:
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self.extensions = Extensions(lambda: self.now_ms)
+        self.extensions = LeaseExtensions(lambda: self.now_ms)
 
     def state(self, life: int = 7) -> SubscriptionState:
         return subscription("sub", life=life, options=SubscriptionOptions(ack_timeout_ms=100))
@@ -34,9 +34,9 @@ def test_a_recently_extended_lease_gets_a_full_timeout_from_the_leader_change(re
     receiver.extend(1, 2)
     receiver.now_ms = 150
     receiver.extend(2)
-    assert receiver.extensions.kept(receiver.state()) == {1: 250, 2: 250}
+    assert receiver.extensions.deadlines(receiver.state()) == {1: 250, 2: 250}
     receiver.now_ms = 200
-    assert receiver.extensions.kept(receiver.state()) == {2: 300}
+    assert receiver.extensions.deadlines(receiver.state()) == {2: 300}
 
 
 def test_old_and_excess_extensions_are_dropped(receiver: Receiver, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -44,7 +44,7 @@ def test_old_and_excess_extensions_are_dropped(receiver: Receiver, monkeypatch: 
     for position in range(100):
         receiver.now_ms += 10
         receiver.extend(position)
-    assert [*receiver.extensions.kept(receiver.state())] == [95, 96, 97, 98, 99]
+    assert [*receiver.extensions.deadlines(receiver.state())] == [95, 96, 97, 98, 99]
     receiver.now_ms += 200
     receiver.extend(5)
     assert receiver.extensions._extended["sub"][1] == {5: receiver.now_ms}
@@ -53,7 +53,7 @@ def test_old_and_excess_extensions_are_dropped(receiver: Receiver, monkeypatch: 
 def test_extensions_belong_to_one_generation_of_the_subscription(receiver: Receiver) -> None:
     receiver.extend(1)
     receiver.extend(2, life=8)
-    assert receiver.extensions.kept(receiver.state(7)) == {}
-    assert receiver.extensions.kept(receiver.state(8)) == {2: 100}
+    assert receiver.extensions.deadlines(receiver.state(7)) == {}
+    assert receiver.extensions.deadlines(receiver.state(8)) == {2: 100}
     receiver.extensions.forget("sub")
-    assert receiver.extensions.kept(receiver.state(8)) == {}
+    assert receiver.extensions.deadlines(receiver.state(8)) == {}

@@ -97,7 +97,7 @@ def test_a_pattern_is_evaluated_once_per_stream_while_listeners_join_and_leave(m
 
 
 def test_the_pattern_cache_is_bounded(monkeypatch):
-    monkeypatch.setattr(patterns_module, "REMEMBERED", 20)
+    monkeypatch.setattr(patterns_module, "MAX_CACHED", 20)
     index = WakeupIndex()
     always = Listener()
     index.join([("pattern", "?-*")], always)
