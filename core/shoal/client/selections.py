@@ -31,7 +31,7 @@ def stream_path(stream_id: str) -> str:
     return f"/streams/{path_segment(stream_id, 'stream_id')}"
 
 
-def path_segment(name: str, pointer: str = "name") -> str:
+def path_segment(name: Any, pointer: str = "name") -> str:
     """Percent-encode an id or a name for a URL path. Raises InvalidRequest if a path cannot contain it."""
     check_stream_id(str(name) if isinstance(name, str) else name, BOUNDLESS, pointer)  # accepts a StrEnum
     return quote(name, safe="")
