@@ -172,7 +172,7 @@ async def do(store: Any, command: Any) -> Any:
 
 
 def for_current_state(store: Any, command: Any) -> Any:
-    """Makes a command valid: sets the subscription's current `life`, and drops positions after the store's head."""
+    """Makes a command valid: sets the subscription's `life`, and drops positions after the store's head."""
     known = store._context.memory.subscriptions.get(command.name)
     command = structs.replace(command, life=known.life if known else 0)
     if isinstance(command, Settle):
