@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 from shoal.cluster import bootstrap_messages as promise
 from shoal.cluster.bootstrap import Bootstrap, Candidate
 from shoal.node.node import Node
 from shoal.peers.frames import FrameError
-from shoal.peers.hello import PeerSeen
+from shoal.peers.hello import Hello, PeerSeen
 from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
 from shoal.storage.disk.workers import run_job
@@ -23,19 +22,21 @@ class BootstrapDriver:
         self, node: Node, transport: PeerTransport, begun: Callable[[tuple[Member, ...]], None]
     ) -> None:
         self._node = node
+        self._data_dir = node.config.data_dir
+        self._now_ms = node.dependencies.clock.monotonic_ms
         self._transport = transport
         self._begun = begun
         self._bootstrap: Bootstrap | None = None
         self._saving = False
 
-    async def begin(self, own: Candidate, expect: int) -> None:
+    async def begin(self, own: Hello, expect: int) -> None:
         """Start bootstrapping if `expect` is more than one node.
 
         Raises StorageError if the saved promise is damaged.
         """
         if expect > 1:
             granted = await run_job(self._node.helper, partial(promise.load_promise, self._data_dir))
-            self._bootstrap = Bootstrap(own, expect, granted)
+            self._bootstrap = Bootstrap(_candidate(own, self._transport.identity.key_hash), expect, granted)
 
     def stop(self) -> None:
         """Stop bootstrapping, because this node is now a member of a cluster."""
@@ -46,24 +47,10 @@ class BootstrapDriver:
         """A description of what this node is waiting for, or an empty string."""
         return "" if self._bootstrap is None else self._bootstrap.status()
 
-    @property
-    def _data_dir(self) -> Path:
-        return self._node.config.data_dir
-
     def seen(self, seen: PeerSeen) -> None:
         """Record that another node has connected."""
         if self._bootstrap is not None:
-            hello = seen.hello
-            candidate = Candidate(
-                hello.node_id,
-                hello.incarnation,
-                seen.key_hash,
-                hello.addresses,
-                hello.url,
-                hello.empty,
-                hello.cluster_id,
-            )
-            self._bootstrap.receive(candidate, self._now_ms())
+            self._bootstrap.receive(_candidate(seen.hello, seen.key_hash), self._now_ms())
 
     def lost(self, node_id: str) -> None:
         """Record that the last connection to a node has closed."""
@@ -109,5 +96,8 @@ class BootstrapDriver:
             self._bootstrap.saved(saved)
             self._advance()
 
-    def _now_ms(self) -> int:
-        return self._node.dependencies.clock.monotonic_ms()
+
+def _candidate(hello: Hello, key_hash: bytes) -> Candidate:
+    return Candidate(
+        hello.node_id, hello.incarnation, key_hash, hello.addresses, hello.url, hello.empty, hello.cluster_id
+    )

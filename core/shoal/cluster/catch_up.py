@@ -105,7 +105,9 @@ class CatchUp:
             copy = await self._receive_copy(source)
         except (TransferRefused, DiskFull, TimeoutError, ConnectionError) as error:
             _log.warning(
-                "copying the databases from %s was interrupted and will be resumed: %s", source, error
+                "copying the databases from %s was interrupted and will be resumed: %s",
+                source,
+                str(error) or "the node does not respond",
             )
             await asyncio.sleep(RETRY_S)
         except Exception as error:  # noqa: BLE001 - without a copy this node would stay behind permanently
@@ -134,15 +136,14 @@ class CatchUp:
                 raise TransferRefused(message.why)
             if message.number != number:
                 raise ConnectionError("a chunk was lost")
-            if number == 0 and (beginning := self._for_a_witness(message.data)) is not None:
-                return beginning
+            if number == 0:
+                manifest = for_a_witness(message.data, self._node.config.cluster_id, self._node.consensus.own)
+                if manifest is not None:
+                    return manifest
             await run_job(self._thread(), partial(importer.feed, message.data))
             number += 1
             self._send(source, CopyTaken(transfer, number))
         return importer
-
-    def _for_a_witness(self, chunk: bytes) -> ManifestOnly | None:
-        return for_a_witness(chunk, self._node.config.cluster_id, self._node.consensus.own)
 
     # -- sending ---------------------------------------------------------------------------------
 

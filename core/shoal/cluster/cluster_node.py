@@ -18,7 +18,6 @@ import msgspec
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.base.futures import BackgroundTasks
-from shoal.cluster.bootstrap import Candidate
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp, CopyMessage
 from shoal.cluster.codec import decode_message, encode_message
@@ -27,7 +26,6 @@ from shoal.cluster.members import Membership
 from shoal.cluster.monitor import ClusterMonitor
 from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.cluster.token_sync import TokenMessage, TokenSync
-from shoal.cluster.views import cluster_view
 from shoal.config import Config
 from shoal.enrolment.signer import Enroller, can_enrol
 from shoal.errors import ConfigError, NoLeader, Unavailable
@@ -75,14 +73,10 @@ class ClusterNode:
         self, config: Config, node: Node, identity: TlsIdentity, tls_dir: Path, *, enrols: bool = False
     ) -> None:
         self.config = config
-        self._tls_dir = tls_dir
         self.node = node
-        self._identity = identity
-        self.keys = KeyWatch(identity_files(tls_dir), partial(load_identity, tls_dir), self._use_identity)
         self._driver = node.driver
         self._tasks = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
-        self._reconciling: asyncio.Task[None] | None = None
         self.must_reopen = asyncio.Event()
         """Set when a copy of the databases is ready to install. The owner must then close and reopen this node."""
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
@@ -94,8 +88,8 @@ class ClusterNode:
         """Called with a member's node id and the addresses at which that member was reached."""
         self.on_moved: Callable[[Sequence[str]], None] = lambda _addresses: None
         """Called when the addresses of this node have changed."""
-        self._enroller = self._make_enroller() if enrols else None
-        self._duplicates = DuplicateIdentities(
+        self._enroller = self._make_enroller(tls_dir) if enrols else None
+        duplicates = DuplicateIdentities(
             f"this one, {identity.node_id}", node.dependencies.clock.monotonic_ms
         )
         self.transport = PeerTransport(
@@ -107,7 +101,7 @@ class ClusterNode:
             lost=self._on_lost,
             broken=self._on_broken,
             refused=self._on_refused,
-            duplicate=self._duplicates.receive,
+            duplicate=duplicates.receive,
             clock=node.dependencies.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
@@ -115,48 +109,30 @@ class ClusterNode:
             timekeeper=node.clock,
         )
         self.members = Membership(
-            node.driver,
-            node.changes,
-            identity,
-            node.random,
-            probe=self.transport.probe,
-            alive=self.is_alive,
-            now_ms=node.dependencies.clock.monotonic_ms,
+            node.driver, node.changes, self.transport, node.random, node.dependencies.clock.monotonic_ms
         )
         node.feature_level.others = self.members.feature_levels
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
+        self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
         self.watch = ClusterMonitor(
-            node.driver,
+            node,
+            self.transport,
             self.members,
-            node.dependencies.clock,
-            applied=lambda: node.journal_only.applied_index,
-            bootstrap_status=lambda: self._bootstrap.status,
-            has_store=lambda: bool(node.stores) or node.driver.core.is_witness,
-            conflict=self._conflict,
-            problem=self.stale_members.problem,
+            bootstrap=self._bootstrap,
+            stale_members=self.stale_members,
+            duplicates=duplicates,
         )
         self.members.is_reported_removed = lambda: self.watch.removed
         self.members.waiting_member = self.stale_members.waiting_member
-        self.members.is_connected_from = self.transport.is_connected_from
-        self.members.wrong_port_advice = self.transport.wrong_port_advice
-        self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
+        self.keys = KeyWatch(identity_files(tls_dir), partial(load_identity, tls_dir), self.transport.reload)
 
-    def _conflict(self) -> str:
-        """Return a message for the operator about nodes that share an identity or changed hardware, or ""."""
-        return self._duplicates.conflict() or self.stale_members.conflict()
-
-    def _make_enroller(self) -> Enroller:
+    def _make_enroller(self, tls_dir: Path) -> Enroller:
         return Enroller(
-            self._tls_dir,
+            tls_dir,
             lambda: self.transport.identity.key_hash,
             clock=self.node.clock,
             taken=lambda node_id, key_hash: self.members.has_other_key(node_id, key_hash),  # noqa: PLW0108 - made later
         )
-
-    def _use_identity(self, identity: TlsIdentity) -> None:
-        """Switch to a new key or new CAs. The previous key and CAs stay valid until all members know of the change."""
-        self.transport.reload(identity)
-        self._identity = self.members.identity = identity
 
     def _begin_group(self, members: Sequence[Member]) -> None:
         self._tasks.start(self._driver.begin_group(members, self.node.random))
@@ -214,15 +190,7 @@ class ClusterNode:
         node.archives.others = self.members.archives
         node.leadership.why_leaderless = self._why_leaderless
         if not self.members.configuration.members:
-            own = Candidate(
-                self._driver.own.node_id,
-                self._driver.own.incarnation,
-                self._identity.key_hash,
-                self.members.place.addresses,
-                self.members.place.url,
-                cluster_id=self._identity.cluster_id,
-            )
-            await self._bootstrap.begin(own, self.config.begins_with)
+            await self._bootstrap.begin(self._hello(), self.config.begins_with)
         self._on_change()
         self._tasks.start(self._tick())
         self._tasks.start(self._follow_interfaces(find_addresses))
@@ -241,8 +209,6 @@ class ClusterNode:
         """Transfer leadership, finish pending requests, and close everything."""
         await self._driver.hand_over(HAND_OVER_S)
         self._tasks.cancel()
-        if self._reconciling is not None:
-            self._reconciling.cancel()
         if self._enroller is not None:
             await self._enroller.close()
         await self._copies.close()
@@ -257,7 +223,7 @@ class ClusterNode:
         empty = not self.members.configuration.members
         return Hello(
             PROTOCOL_VERSION,
-            self._identity.cluster_id,
+            self.transport.identity.cluster_id,
             own.node_id,
             own.incarnation,
             self.members.place.addresses,
@@ -278,16 +244,13 @@ class ClusterNode:
             if self.members.find(seen.hello.node_id) is not None:
                 self.on_member(seen.hello.node_id, seen.addresses_to_try)
             self._bootstrap.seen(seen)
-            self._dial()
+            self.transport.dial(self.members.where())
 
     def _on_lost(self, node_id: str) -> None:
         self._driver.lost(node_id)
         if not self.members.configuration.members:
             self.members.discovered.pop(node_id, None)
         self._bootstrap.lost(node_id)
-
-    def _dial(self) -> None:
-        self.transport.dial(self.members.where())
 
     def where(self) -> tuple[str, str]:
         """Return the leader's id and peer address, for forwarding requests. Raises Unavailable without a leader."""
@@ -320,7 +283,7 @@ class ClusterNode:
 
     def http_context(self) -> ssl.SSLContext:
         """The TLS context for HTTP requests to the peer port of another node."""
-        return self.transport.http_context()
+        return self.transport.identity.http
 
     def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
         """Return whether `certificate` belongs to the member `node_id` and its key is still valid."""
@@ -364,8 +327,8 @@ class ClusterNode:
                 self._copies.fetch(leader)
             self._probe_for_peers()
             self._announce_changes()
-            if self._driver.serves and (self._reconciling is None or self._reconciling.done()):
-                self._reconciling = asyncio.create_task(self.members.reconcile())
+            if self._driver.serves:
+                self._tasks.start(self.members.reconcile())  # returns at once while a change is in progress
 
     def _measure(self) -> None:
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]
@@ -407,13 +370,9 @@ class ClusterNode:
         leader = self._driver.leader
         if own is None or leader is None:
             return
-        if not holds_key(own, self._identity.key_hash) or Place(own.addresses, own.url) != place:
+        if not holds_key(own, self.transport.identity.key_hash) or Place(own.addresses, own.url) != place:
             address = self.transport.address_of(leader)
             self.transport.probe([] if address is None else [address])
-
-    def is_alive(self, node_id: str) -> bool:
-        """Return whether `node_id` is this node or a connected peer."""
-        return node_id == self._driver.own.node_id or self.transport.connected(node_id)
 
     def _on_moved(self) -> None:
         """Wake the callers of `until_other`, because the leader or the connection to the leader may have changed."""
@@ -427,7 +386,7 @@ class ClusterNode:
         self._on_moved()
 
     def _on_change(self) -> None:
-        self._dial()
+        self.transport.dial(self.members.where())
         self.transport.recheck()
 
     # -- shoal.http.protocol.context.ServedCluster --------------------------------------------------------
@@ -457,17 +416,7 @@ class ClusterNode:
 
     def view(self) -> dict[str, Any]:
         """The cluster as this node sees it: the body of `GET /v1/cluster`."""
-        obstacle = self.watch.obstacle()
-        return cluster_view(
-            self.node.info(),
-            self._driver.core,
-            self._identity.cluster_id,
-            alive=self.transport.responds,
-            non_members=self.members.non_members(),
-            removed=self.watch.removed,
-            conflict=self._conflict(),
-            status=self.node.journal_only.status or ("" if obstacle is None else obstacle.detail),
-        )
+        return self.watch.view()
 
 
 def _require_own_data(node: Node, identity: TlsIdentity) -> None:

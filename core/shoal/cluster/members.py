@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -21,12 +21,12 @@ from shoal.consensus.membership_changes import Change, MembershipChanges
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
 from shoal.peers.addresses import Place
 from shoal.peers.hello import KNOWN_MAX, OLD_KEY, OLD_RELEASE, STRANGER, Hello, PeerSeen, Refusal
+from shoal.peers.transport import PeerTransport
 from shoal.raft import membership
 from shoal.raft.errors import ChangeRefused
 from shoal.raft.log import Configuration, Member
 from shoal.raft.membership import holds_key, is_retired, voters
 from shoal.raft.state import RandomSource
-from shoal.security.identity import TlsIdentity
 
 CAUGHT_UP_ENTRIES: Final = 64
 """A learner becomes a voter when it lacks at most this many entries."""
@@ -55,19 +55,14 @@ class Membership:
         self,
         driver: RaftDriver,
         changes: MembershipChanges,
-        identity: TlsIdentity,
+        transport: PeerTransport,
         random: RandomSource,
-        *,
-        probe: Callable[[Sequence[str]], None],
-        alive: Callable[[str], bool],
         now_ms: Callable[[], int],
     ) -> None:
         self._driver = driver
         self._now_ms = now_ms
-        self.identity = identity
+        self._transport = transport
         self._random = random
-        self._probe = probe
-        self.alive = alive
         self._changes = changes
         self._hello_received = asyncio.Event()
         self.discovered: dict[str, PeerSeen] = {}
@@ -79,10 +74,6 @@ class Membership:
         """Whether the other members report that this node was removed."""
         self.waiting_member: Callable[[], str] = lambda: ""
         """Returns a message about a member that is waiting for approval of its new hardware, or "" if none is."""
-        self.is_connected_from: Callable[[str], bool] = lambda _: False
-        """Returns whether the given node has an incoming connection to this node, which proves that it is running."""
-        self.wrong_port_advice: Mapping[str, str] = {}
-        """Maps each configured address that is not a peer address, such as an HTTP port, to advice for the user."""
 
     # -- members and other nodes ----------------------------------------------------------------
 
@@ -98,12 +89,16 @@ class Membership:
 
     def find(self, node_id: str) -> Member | None:
         """Return the member with this node id, or None. Unlike `is_member`, this ignores the data directory id."""
-        return next((m for m in self.configuration.members if m.node_id == node_id), None)
+        return self.configuration.find(node_id)
 
     def is_member(self, node_id: str, incarnation: bytes) -> bool:
         """Return whether a member has both this node id and this data directory id (`incarnation`)."""
         member = self.find(node_id)
         return member is not None and member.incarnation == incarnation
+
+    def alive(self, node_id: str) -> bool:
+        """Return whether `node_id` is this node or a connected peer."""
+        return node_id == self.own_id or self._transport.connected(node_id)
 
     def has_forgotten(self, node_id: str) -> bool:
         """Return whether a node reports having lost entries that it acknowledged. Such a node's acks are ignored."""
@@ -221,15 +216,18 @@ class Membership:
             return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
         return {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
 
+    def latest_hello(self, member: Member) -> PeerSeen | None:
+        """Return a member's latest handshake, or None if there was none or it came from another data directory."""
+        seen = self.discovered.get(member.node_id)
+        return seen if seen is not None and seen.hello.incarnation == member.incarnation else None
+
     def _addresses_of(self, member: Member) -> tuple[str, ...]:
         """Return a member's addresses in the order in which to try them.
 
         The address that last worked comes first, then those that the member announced, then those in the configuration.
         """
-        seen = self.discovered.get(member.node_id)
-        now = (
-            seen.addresses_to_try if seen is not None and seen.hello.incarnation == member.incarnation else ()
-        )
+        seen = self.latest_hello(member)
+        now = () if seen is None else seen.addresses_to_try
         return tuple(dict.fromkeys((*now, *member.addresses)))
 
     def known_addresses(self) -> tuple[str, ...]:
@@ -266,7 +264,11 @@ class Membership:
 
     def running(self) -> list[str]:
         """Return the voters that this node cannot connect to, although they are running and have connected to it."""
-        return [n for n in voters(self.configuration) if not self.alive(n) and self.is_connected_from(n)]
+        return [
+            n
+            for n in voters(self.configuration)
+            if not self.alive(n) and self._transport.is_connected_from(n)
+        ]
 
     # -- automatic changes -------------------------------------------------------------------------
 
@@ -299,9 +301,8 @@ class Membership:
         }
 
     def _level_of(self, member: Member) -> int:
-        seen = self.discovered.get(member.node_id)
-        current = seen is not None and seen.hello.incarnation == member.incarnation
-        return seen.hello.feature_level if seen is not None and current else 0
+        seen = self.latest_hello(member)
+        return 0 if seen is None else seen.hello.feature_level
 
     def _lacks(self, member: Member) -> int:
         """Return how many committed entries a member lacks.
@@ -316,11 +317,10 @@ class Membership:
     def _updated(self, member: Member) -> Member:
         """Return `member` updated with the key and addresses that the node currently uses."""
         if member.node_id == self.own_id:
-            key_hash, addresses, url = self.identity.key_hash, self.place.addresses, self.place.url
+            key_hash, addresses, url = self._transport.identity.key_hash, self.place.addresses, self.place.url
+        elif (seen := self.latest_hello(member)) is None:
+            return member
         else:
-            seen = self.discovered.get(member.node_id)
-            if seen is None or seen.hello.incarnation != member.incarnation:
-                return member
             key_hash, addresses, url = seen.key_hash, seen.hello.addresses, seen.hello.url
         if is_retired(self.configuration, key_hash):  # never replace a newer key with a retired one
             return member
@@ -382,13 +382,13 @@ class Membership:
             async with asyncio.timeout(DISCOVERY_TIMEOUT_S):
                 while (found := self._find_discovered(node_id, address)) is None:
                     if address is not None:
-                        self._probe([address])
+                        self._transport.probe([address])
                     self._hello_received.clear()
                     with suppress(TimeoutError):  # on timeout, loop and probe the address again
                         await asyncio.wait_for(self._hello_received.wait(), RETRY_S)
         except TimeoutError:
             candidates = ", ".join(seen.hello.node_id for seen in self.non_members()) or "none"
-            if advice := self.wrong_port_advice.get(address or ""):
+            if advice := self._transport.wrong_port_advice.get(address or ""):
                 raise NotFound(advice, address=address) from None
             who = f"node {node_id!r}" if address is None else f"a node at {address}"
             raise NotFound(
@@ -459,7 +459,7 @@ class Membership:
         Events that only the other nodes had are lost, and those nodes must never run again with their old data. As a
         safeguard, `node_id` and `cluster_id` must name this node. Raises InvalidRequest, OSError, DiskFull.
         """
-        own, cluster = self.own_id, self.identity.cluster_id
+        own, cluster = self.own_id, self._transport.identity.cluster_id
         if (node_id, cluster_id) != (own, cluster):
             raise InvalidRequest(
                 f"nothing was changed: this is node {own!r} of cluster {cluster!r}, but another name was typed",
@@ -503,18 +503,6 @@ class Membership:
             ", ".join(m.node_id for m in self.configuration.members if m.node_id != own) or "nobody else",
         )
         await self._driver.become_sole_voter(self._random)
-
-    def stats(self) -> dict[str, float]:
-        """Return the membership metrics: connected peers, quorum margin and follower lag."""
-        followers = self._driver.core.followers()
-        commit = self._driver.commit_index
-        others = [m.node_id for m in self.configuration.members if m.node_id != self.own_id]
-        numbers: dict[str, Any] = {
-            "peers_connected": sum(self.alive(node_id) for node_id in others),
-            "quorum_margin": self.margin if voters(self.configuration) else -1,
-        }
-        lags = {node_id: max(0, commit - matched) for node_id, (matched, _) in followers.items()}
-        return numbers | {f"follower_lag_entries:{node_id}": lag for node_id, lag in lags.items()}
 
 
 def check_place(node_id: str | None, address: str | None) -> None:

@@ -1,17 +1,21 @@
-"""Checks reachable members, quorum, lag and this node's membership. Changes go to the log and to telemetry."""
+"""Checks reachable members, quorum, lag and this node's membership, for the log, telemetry and the HTTP API."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections import defaultdict
 from typing import Any, Final
 
 from shoal import telemetry
-from shoal.base.clock import Clock
+from shoal.cluster.bootstrap_driver import BootstrapDriver
+from shoal.cluster.identity_conflicts import DuplicateIdentities
 from shoal.cluster.members import CAUGHT_UP_ENTRIES, Membership
-from shoal.consensus.driver import RaftDriver
+from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.errors import NoLeader, NoQuorum, Unavailable
+from shoal.node.node import Node
 from shoal.peers.hello import OLD_KEY, OLD_RELEASE, STRANGER
+from shoal.peers.transport import PeerTransport
+from shoal.raft.log import Member
 from shoal.raft.membership import voters
 
 LAG_MS_MAX: Final = 5_000
@@ -27,42 +31,31 @@ _log = logging.getLogger("shoal.cluster")
 
 
 class ClusterMonitor:
-    """The state of the cluster as this node sees it.
-
-    `applied` returns the index of the last entry applied to the databases. Three more callbacks return a message for
-    the operator, or "" if all is well:
-
-    - `bootstrap_status`: what a new cluster is waiting for.
-    - `conflict`: which nodes share an identity or have changed hardware.
-    - `problem`: why the other members do not accept this node.
-    """
+    """The state of the cluster as this node sees it. `duplicates` tracks the clones of this node."""
 
     def __init__(
         self,
-        driver: RaftDriver,
+        node: Node,
+        transport: PeerTransport,
         members: Membership,
-        clock: Clock,
         *,
-        applied: Callable[[], int],
-        bootstrap_status: Callable[[], str],
-        has_store: Callable[[], bool],
-        conflict: Callable[[], str],
-        problem: Callable[[], str],
+        bootstrap: BootstrapDriver,
+        stale_members: StaleMemberDetector,
+        duplicates: DuplicateIdentities,
     ) -> None:
-        self._driver = driver
+        self._node = node
+        self._driver = node.driver
+        self._transport = transport
         self._members = members
-        self._clock = clock
-        self._applied = applied
-        self._bootstrap_status = bootstrap_status
-        self._has_store = has_store
-        self._conflict = conflict
-        self._problem = problem
+        self._bootstrap = bootstrap
+        self._stale_members = stale_members
+        self._duplicates = duplicates
+        self._clock = clock = node.dependencies.clock
         self._alive: set[str] = set()
         self._quorum: bool | None = None
         self._split: frozenset[str] = frozenset()
-        self._refused_by: set[str] = set()
-        self._old_key_at: set[str] = set()
-        self._old_release_at: set[str] = set()
+        self._refused_by: defaultdict[str, set[str]] = defaultdict(set)
+        """The nodes that have refused this node since it last had a leader, by their reason."""
         self._was_member = False
         """Whether this node has been a member since the process started.
 
@@ -76,6 +69,13 @@ class ClusterMonitor:
         """The commit index that this node is catching up to, and the time when that index was sampled."""
         self._current_ms = clock.monotonic_ms()
         """This node has applied every entry that was committed before this time."""
+
+    def _applied(self) -> int:
+        return self._node.journal_only.applied_index
+
+    def _conflict(self) -> str:
+        """Return a message for the operator about nodes that share an identity or changed hardware, or ""."""
+        return self._duplicates.conflict() or self._stale_members.conflict()
 
     # -- checks ----------------------------------------------------------------------------------
 
@@ -92,8 +92,6 @@ class ClusterMonitor:
         self._measure_lag()
         if self._driver.leader is not None:
             self._refused_by.clear()
-            self._old_key_at.clear()
-            self._old_release_at.clear()
         if self.removed != self._logged_removed:
             self._logged_removed = self.removed
             if self.removed:
@@ -101,12 +99,14 @@ class ClusterMonitor:
 
     def refused(self, node_id: str, reason: str) -> None:
         """Record that another node has refused a connection from this node."""
-        if reason == STRANGER and self._members.find(node_id) is not None:
-            self._refused_by.add(node_id)
-        elif reason == OLD_KEY:
-            self._old_key_at.add(node_id)
-        elif reason == OLD_RELEASE:
-            self._old_release_at.add(node_id)
+        if reason in {OLD_KEY, OLD_RELEASE} or (
+            reason == STRANGER and self._members.find(node_id) is not None
+        ):
+            self._refused_by[reason].add(node_id)
+
+    def _refusers(self, reason: str) -> str:
+        """Name the nodes that have refused this node for `reason`, or return "" if there are none."""
+        return ", ".join(sorted(self._refused_by[reason]))
 
     def _log_bootstrap_status(self) -> None:
         waits = "" if self._members.configuration.members else self._why_not_joined()
@@ -187,18 +187,18 @@ class ClusterMonitor:
             return False
         if self._was_member and not members.is_member(own.node_id, own.incarnation):
             return True
-        return self._driver.leader is None and bool(self._refused_by)
+        return self._driver.leader is None and bool(self._refusers(STRANGER))
 
     def obstacle(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests and what to do, or None if it can serve."""
         members = self._members
         if not members.configuration.members:
             return NoLeader(self._conflict() or self._why_not_joined())
-        if why := self._why_removed() if self.removed else self._problem():
+        if why := self._why_removed() if self.removed else self._stale_members.problem():
             return Unavailable(why)
         if self._driver.leader is None:
-            if self._old_key_at or self._old_release_at:
-                return NoLeader(self._why_old_key() if self._old_key_at else self._why_old_release())
+            if why := self._why_refused():
+                return NoLeader(why)
             if members.margin < 0:
                 return NoQuorum(self._no_quorum())
             return NoLeader("no leader is known; an election takes a second or two: try again")
@@ -210,7 +210,7 @@ class ClusterMonitor:
             return Unavailable(late + (_RESTORED if lag_ms > LONG_MS else ""), lag_ms=lag_ms)
         if not self._is_current():
             return Unavailable("this node is catching up with the leader")
-        if not self._has_store():
+        if not (self._node.stores or self._driver.is_witness):
             return Unavailable("the first store is being created: try again in a moment")
         return None
 
@@ -222,8 +222,8 @@ class ClusterMonitor:
 
     def _why_not_joined(self) -> str:
         """Describe what this node needs in order to join a cluster, and any configured addresses that are wrong."""
-        advice = sorted(filter(None, self._members.wrong_port_advice.values()))
-        return ". ".join([self._bootstrap_status() or self._waits(), *advice])
+        advice = sorted(filter(None, self._transport.wrong_port_advice.values()))
+        return ". ".join([self._bootstrap.status or self._waits(), *advice])
 
     def _waits(self) -> str:
         own = self._members.own_id
@@ -234,25 +234,24 @@ class ClusterMonitor:
 
     def _why_removed(self) -> str:
         own = self._members.own_id
-        who = ", ".join(sorted(self._refused_by)) or "its own log"
+        who = self._refusers(STRANGER) or "its own log"
         return (
             f"this node was removed from the cluster, as reported by {who}. To add it again: stop it, move its data "
             f"directory aside, start it, and run `shoal cluster add {own}` on a member"
         )
 
-    def _why_old_key(self) -> str:
-        own, who = self._members.own_id, ", ".join(sorted(self._old_key_at))
-        return (
-            f"{who} refuses this node, because its key was replaced by a newer one. Issue another key into its "
-            f"tls_dir: `shoal ca issue {own} --new-key`"
-        )
-
-    def _why_old_release(self) -> str:
-        who = ", ".join(sorted(self._old_release_at))
-        return (
-            f"{who} refuses this node, because this release does not support the feature level of the cluster. "
-            "Install the release that the other nodes run"
-        )
+    def _why_refused(self) -> str:
+        if who := self._refusers(OLD_KEY):
+            return (
+                f"{who} refuses this node, because its key was replaced by a newer one. Issue another key into its "
+                f"tls_dir: `shoal ca issue {self._members.own_id} --new-key`"
+            )
+        if who := self._refusers(OLD_RELEASE):
+            return (
+                f"{who} refuses this node, because this release does not support the feature level of the cluster. "
+                "Install the release that the other nodes run"
+            )
+        return ""
 
     def _no_quorum(self) -> str:
         members = self._members
@@ -276,17 +275,82 @@ class ClusterMonitor:
             "--seed HOST:PORT. Run `shoal cluster recover` only if the nodes are permanently lost"
         )
 
+    # -- reports ---------------------------------------------------------------------------------
+
     def stats(self) -> dict[str, float]:
         """Return the Raft and membership metrics of this node."""
-        core = self._driver.core
+        core, members = self._driver.core, self._members
+        others = [m.node_id for m in core.configuration.members if m.node_id != members.own_id]
+        lags = {
+            node_id: max(0, core.log.commit - matched) for node_id, (matched, _) in core.followers().items()
+        }
         return {
             "is_leader": float(self._driver.serves),
             "term": core.term,
             "commit_index": core.log.commit,
             "applied_index": self._applied(),
             "lag_seconds": self.lag_ms / 1000,
-            **self._members.stats(),
+            "peers_connected": sum(map(members.alive, others)),
+            "quorum_margin": members.margin if voters(core.configuration) else -1,
+            **{f"follower_lag_entries:{node_id}": lag for node_id, lag in lags.items()},
         }
+
+    def view(self) -> dict[str, Any]:
+        """Return the members, the quorum and this node's state, as the body of `GET /v1/cluster`.
+
+        - `met`: the discovered nodes that are not members.
+        - `match_index`, `lag`: a member's replication progress, in entries. Null unless this node is the leader.
+        - `margin`: how many more voters may fail while writes still work. Negative without a quorum.
+        - `conflict`: a description of other nodes that share this node's identity, or "".
+        - `status`: a description of what is wrong with this node, or "".
+        """
+        core, info, obstacle = self._driver.core, self._node.info(), self.obstacle()
+        voting = voters(core.configuration)
+        reachable = sum(map(self._transport.responds, voting))
+        size = core.configuration.quorum if voting else 0
+        keys = ("node_id", "role", "term", "commit_index", "applied_index", "disk_full", "cluster_id")
+        return {key: info[key] for key in keys} | {
+            "leader": core.leader,
+            "members": [self._member_view(member) for member in core.configuration.members],
+            "quorum": {"size": size, "alive": reachable, "margin": reachable - size},
+            "last_index": core.log.last_index,
+            "last_term": core.log.last_term,
+            "met": [
+                {
+                    "id": seen.hello.node_id,
+                    "addresses": list(seen.announced_addresses),
+                    "empty": seen.hello.empty,
+                }
+                for seen in self._members.non_members()
+            ],
+            "removed": self.removed,
+            "conflict": self._conflict(),
+            "status": self._node.journal_only.status or ("" if obstacle is None else obstacle.detail),
+        }
+
+    def _member_view(self, member: Member) -> dict[str, Any]:
+        core = self._driver.core
+        match_index: int | None = None
+        if core.role == "leader":
+            is_own = member.node_id == self._members.own_id
+            match_index = core.log.last_index if is_own else core.followers().get(member.node_id, (0, 0))[0]
+        return {
+            "id": member.node_id,
+            "url": member.url,
+            "role": _role_of(member, core.leader),
+            "match_index": match_index,
+            "lag": None if match_index is None else max(0, core.log.commit - match_index),
+            "alive": self._transport.responds(member.node_id),
+            "addresses": list(member.addresses),
+        }
+
+
+def _role_of(member: Member, leader: str | None) -> str:
+    if member.witness:
+        return "witness"
+    if not member.voter:
+        return "learner"
+    return "leader" if member.node_id == leader else "follower"
 
 
 def _emit(event: telemetry.EventName, **about: Any) -> None:

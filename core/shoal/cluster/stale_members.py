@@ -74,6 +74,7 @@ class StaleMemberDetector:
     def __init__(self, node: Node, members: Membership, transport: PeerTransport) -> None:
         self._node = node
         self._driver = node.driver
+        self._now_ms = node.dependencies.clock.monotonic_ms
         self._members = members
         self._transport = transport
         self._processes = MemberProcesses()
@@ -354,8 +355,7 @@ class StaleMemberDetector:
         """Record which process each member is running, and start any pending work. Called every second."""
         members = self._members
         for member in members.configuration.members:
-            seen = members.discovered.get(member.node_id)
-            if seen is not None and seen.hello.incarnation == member.incarnation:
+            if (seen := members.latest_hello(member)) is not None:
                 self._processes.remember(seen)
         if len(self._processes.all()) > MEMBERS_MAX:
             self._processes.keep_only({member.node_id for member in members.configuration.members})
@@ -415,9 +415,6 @@ class StaleMemberDetector:
         )
         await run_job(self._node.helper, partial(save_record, self._node.config.data_dir, record))
         self._saved = record
-
-    def _now_ms(self) -> int:
-        return self._node.dependencies.clock.monotonic_ms()
 
 
 def _key(node: Own | Hello) -> tuple[str, bytes]:

@@ -105,7 +105,7 @@ class RaftDriver:
         """This node's Raft role, or "witness" or "learner" if the configuration assigns the node one of those roles."""
         if self.core.is_witness:
             return "witness"
-        member = next((m for m in self.core.configuration.members if m.node_id == self.own.node_id), None)
+        member = self.core.configuration.find(self.own.node_id)
         if self.core.role != "leader" and member is not None and not member.voter:
             return "learner"
         return self.core.role
@@ -230,12 +230,7 @@ class RaftDriver:
 
         Reads in the same event loop iteration share one request. Raises NoLeader if no leader can respond now.
         """
-        index = await self._reads.add(confirmed=confirmed)
-        if index < 0:
-            raise NoLeader(
-                "no leader can be reached: try again, or pass consistency=local to read this node's copy"
-            )
-        return index
+        return await self._reads.index(confirmed=confirmed)
 
     def _ask_read(self, read_id: int, confirmed: bool) -> None:  # noqa: FBT001 - a callback
         if self._stopped:
@@ -487,9 +482,5 @@ class ResponseTime:
         """
         if not self._syncs:
             return FIRST_MS
-        return round(FACTOR * max(_usual_worst(self._syncs), self.trip_ms))
-
-
-def _usual_worst(samples: deque[float]) -> float:
-    ordered = sorted(samples)
-    return ordered[-2] if len(ordered) > 1 else ordered[-1] if ordered else 0.0
+        sync_ms = min(sorted(self._syncs)[-2:])
+        return round(FACTOR * max(sync_ms, self.trip_ms))

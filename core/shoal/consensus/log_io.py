@@ -76,7 +76,7 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
     """
     state = HardState(max(term, log.hard_state.term) + 1)
     before = log.configurations[-1][1] if log.configurations else Configuration()
-    known = next((m for m in before.members if m.node_id == own.node_id), None)
+    known = before.find(own.node_id)
     key_hash = b"" if known is None else known.key_hash
     members = (Member(own.node_id, own.incarnation, key_hash=key_hash),)
     alone = msgspec.structs.replace(with_new_history(before, random_bytes), members=members)

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from shoal.base.futures import resolve
+from shoal.errors import NoLeader
 from shoal.raft.log import Kind
 from shoal.raft.messages import Entry
 from shoal.store.common.ports import Proposed, Superseded
@@ -64,17 +65,18 @@ class ReadRequests:
         self._asked: dict[int, list[asyncio.Future[int]]] = {}
         self._last_id = 0
 
-    def add(self, *, confirmed: bool) -> asyncio.Future[int]:
-        """Add a read to the batch that is sent next.
-
-        The returned future resolves to the read index, or to -1 if no leader can respond.
-        """
+    async def index(self, *, confirmed: bool) -> int:
+        """Add a read to the batch that is sent next, and return the batch's read index. Raises NoLeader."""
         future: asyncio.Future[int] = self._loop.create_future()
         gathering = self._gathering.setdefault(confirmed, [])
         if not gathering:
             self._loop.call_soon(self._send, confirmed)
         gathering.append(future)
-        return future
+        if (index := await future) < 0:
+            raise NoLeader(
+                "no leader can be reached: try again, or pass consistency=local to read this node's copy"
+            )
+        return index
 
     def _send(self, confirmed: bool) -> None:  # noqa: FBT001 - a callback
         self._last_id += 1
@@ -82,11 +84,11 @@ class ReadRequests:
         self._ask(self._last_id, confirmed)
 
     def complete(self, read_id: int, index: int) -> None:
-        """Resolve all reads of the request `read_id` with `index`."""
+        """Resolve all reads of the request `read_id` with `index`, which is -1 if no leader can respond."""
         for future in self._asked.pop(read_id):
             resolve(future, index)
 
     def fail_all(self) -> None:
-        """Fail all reads in flight, by resolving them to -1 (no leader can respond)."""
+        """Fail all reads in flight with NoLeader."""
         for read_id in list(self._asked):
             self.complete(read_id, -1)

@@ -110,10 +110,6 @@ class Discovery:
         discovered |= {peer.node_id: peer for peer in self._peers.alive(self._clock.monotonic_ms())}
         return [discovered[node_id] for node_id in sorted(discovered)]
 
-    def strangers(self) -> list[Peer]:
-        """The discovered nodes that belong to another cluster."""
-        return [peer for peer in self.peers() if self._is_foreign(peer)]
-
     def addresses(self) -> list[str]:
         """Return the addresses at which to look for members: seeds, discovered nodes and last known addresses.
 

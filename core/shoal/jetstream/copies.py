@@ -27,9 +27,9 @@ from shoal.base.futures import uninterrupted
 from shoal.config import Config
 from shoal.errors import DiskFull, NoLeader, ShoalError, StorageError, TransferRefused, Unavailable
 from shoal.jetstream.connection import Connection
-from shoal.jetstream.objects import Objects, Stored, next_message
+from shoal.jetstream.objects import Objects, Stored
 from shoal.jetstream.records import decode
-from shoal.jetstream.streams import StreamState
+from shoal.jetstream.streams import StreamState, get_message
 from shoal.model.machine.feature_levels import understood
 from shoal.node.node import Node
 from shoal.storage.dependencies import Dependencies
@@ -72,7 +72,7 @@ class Copy(msgspec.Struct, frozen=True):
 async def recorded_copies(connection: Connection) -> list[Copy]:
     """Return the copies that the log names, the latest first. Raises Unavailable, StorageError."""
     names, sequence, copies = connection.names, 0, []
-    while found := await next_message(connection, names.stream, f"{names.log}.copy", sequence + 1):
+    while found := await get_message(connection, names.stream, sequence + 1, f"{names.log}.copy"):
         sequence, record = found[0], decode(found[1])
         try:
             if record is not None:
@@ -164,9 +164,8 @@ class Copies:
         copies = await recorded_copies(connection)
         log = (await connection.api(f"STREAM.INFO.{connection.names.stream}"))["state"]
         copied, size = (copies[0].index, copies[0].size) if copies else (0, 0)
-        grown = (
-            log["bytes"] * (index - copied - 1) // max(log["messages"], 1)
-        )  # the record itself does not count
+        # The record of the copy does not count.
+        grown = log["bytes"] * (index - copied - 1) // max(log["messages"], 1)
         if is_due(grown, size, node.config.nats.copy_after_bytes, idle=idle):
             await self.make()
         elif copies and not all([await objects.has(file) for file in copies[0].files]):

@@ -210,7 +210,7 @@ class JetStreamDriver:
 
     @property
     def commit_index(self) -> int:
-        """The index of the last entry that was delivered. JetStream has made it durable forevery node."""
+        """The index of the last entry that was delivered. JetStream has made it durable for every node."""
         return self._log.replay.index
 
     durable_index = replicated_index = commit_index
@@ -347,12 +347,7 @@ class JetStreamDriver:
 
     async def read_index(self, *, confirmed: bool) -> int:
         """Return the index that must be applied before a read is served. Raises NoLeader."""
-        index = await self._reads.add(confirmed=confirmed)
-        if index < 0:
-            raise NoLeader(
-                "no leader can be reached: try again, or pass consistency=local to read this node's copy"
-            )
-        return index
+        return await self._reads.index(confirmed=confirmed)
 
     def _read_subject(self, node_id: str) -> str:
         return f"{self._names.beat}.read.{node_id.encode().hex()}"
@@ -418,9 +413,8 @@ class JetStreamDriver:
             return
         try:
             change(*arguments, self._now_ms())
-            if (
-                not self._performing
-            ):  # otherwise an action has led here, and the outer call continues in order
+            # While actions are being performed, the outer call continues with the new ones, in order.
+            if not self._performing:
                 self._perform_all()
         except Exception as error:  # noqa: BLE001 - nats-py would log the error and continue
             self._fail(error)

@@ -7,7 +7,6 @@ node then looks for the last message that it has read, and stops unless it finds
 from __future__ import annotations
 
 import asyncio
-import base64
 import logging
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -17,9 +16,9 @@ import msgspec
 
 from shoal.config import Config
 from shoal.errors import NotFound, Unavailable
-from shoal.jetstream.connection import ApiError, Connection
+from shoal.jetstream.connection import Connection
 from shoal.jetstream.records import LogLost, Record, Replay, decode
-from shoal.jetstream.streams import StreamState, ensure_streams, stream_state
+from shoal.jetstream.streams import StreamState, ensure_streams, get_message, stream_state
 from shoal.raft.messages import Entry
 
 STREAM_FILE: Final = "STREAM"
@@ -27,7 +26,6 @@ STREAM_FILE: Final = "STREAM"
 CHECK_S: Final = 1.0
 MISSING_MS: Final = 30_000
 """How long entries must be missing before the node believes it. A server that was just deposed may lack some."""
-_NO_MESSAGE: Final = 10037
 
 _log = logging.getLogger("shoal.jetstream")
 
@@ -154,12 +152,5 @@ class StreamWatch:
     async def _message(self, sequence: int) -> bytes | None:
         if not sequence:
             return None
-        try:
-            found = await self._connection.api(
-                f"STREAM.MSG.GET.{self._connection.names.stream}", {"seq": sequence}
-            )
-        except ApiError as error:
-            if error.err_code == _NO_MESSAGE:
-                return None
-            raise
-        return base64.b64decode(found["message"].get("data", ""))
+        found = await get_message(self._connection, self._connection.names.stream, sequence)
+        return None if found is None else found[1]

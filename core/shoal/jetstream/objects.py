@@ -7,7 +7,7 @@ object is deleted meanwhile. This module sends several chunks at once, and reads
 from __future__ import annotations
 
 import asyncio
-from base64 import b64decode, urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -19,7 +19,8 @@ import msgspec
 import nats.errors
 
 from shoal.errors import DiskFull, TransferRefused, Unavailable
-from shoal.jetstream.connection import ApiError, Connection
+from shoal.jetstream.connection import Connection
+from shoal.jetstream.streams import get_message
 from shoal.storage.disk.workers import Submits, run_job
 
 CHUNK_BYTES: Final = 128 * 1024
@@ -27,7 +28,6 @@ WINDOW_CHUNKS: Final = 16
 """The number of chunks in flight. It is small, because heartbeats and appends wait behind them on the connection."""
 PUBLISH_TIMEOUT_S: Final = 15.0
 DIRECT_GET_TIMEOUT_S: Final = 1.0
-_NO_MESSAGE: Final = 10037
 _FULL: Final = (10002, 10023, 10047, 10077)  # the limits of the account, the server and the stream
 
 
@@ -123,7 +123,7 @@ class Objects:
         if chunks := await self._from_a_replica(subject, first):
             return chunks
         # A replica may lag or be down, so only the leader can say that a chunk is missing.
-        if found := await next_message(self._connection, self._names.bucket_stream, subject, first):
+        if found := await get_message(self._connection, self._names.bucket_stream, first, subject):
             return [found]
         raise TransferRefused(f"the object {stored.name} is missing or incomplete")
 
@@ -131,9 +131,8 @@ class Objects:
         """Return the next chunks with their sequences: as many as arrive in time, and perhaps none."""
         client, chunks = self._connection.client, list[tuple[int, bytes]]()
         request = msgspec.json.encode({"seq": first, "next_by_subj": subject, "batch": WINDOW_CHUNKS})
-        with suppress(
-            nats.errors.Error
-        ):  # the caller then asks the leader, and that call reports the problem
+        # After an error the caller asks the leader, and that call reports the problem.
+        with suppress(nats.errors.Error):
             inbox = await client.subscribe(client.new_inbox())
             try:
                 api = f"{self._names.api}.DIRECT.GET.{self._names.bucket_stream}"
@@ -168,19 +167,6 @@ def _folder_of(subject: str) -> str:
         return urlsafe_b64decode(token).decode().partition("/")[0]
     except ValueError:  # another program wrote this message
         return ""
-
-
-async def next_message(
-    connection: Connection, stream: str, subject: str, first: int
-) -> tuple[int, bytes] | None:
-    """Ask the stream's leader for the first message on `subject` from sequence `first` on, with its sequence."""
-    try:
-        found = await connection.api(f"STREAM.MSG.GET.{stream}", {"seq": first, "next_by_subj": subject})
-    except ApiError as error:
-        if error.err_code == _NO_MESSAGE:
-            return None
-        raise
-    return found["message"]["seq"], b64decode(found["message"].get("data", ""))
 
 
 async def publish(

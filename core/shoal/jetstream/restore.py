@@ -18,9 +18,9 @@ from shoal.errors import ConfigError, ShuttingDown, Unavailable
 from shoal.jetstream.connection import Connection, connect
 from shoal.jetstream.copies import Copy, copy_thread, is_obsolete, recorded_copies, upload
 from shoal.jetstream.durability import ServerChecks
-from shoal.jetstream.objects import Objects, next_message, publish
+from shoal.jetstream.objects import Objects, publish
 from shoal.jetstream.records import Record, RecordKind, encode, headers
-from shoal.jetstream.streams import ensure_streams, stream_state
+from shoal.jetstream.streams import ensure_streams, get_message, stream_state
 from shoal.node.restore import explaining, import_backups, require_restorable
 from shoal.raft.entries import encode_configuration
 from shoal.raft.history import MARK_BYTES, with_new_history
@@ -57,7 +57,7 @@ async def _require_empty(connection: Connection, index: int) -> None:
     """Raise ConfigError unless the log is new, or a restore up to entry `index` was interrupted."""
     names, log = connection.names, await stream_state(connection)
     # The state may be stale, so the stream's leader is also asked for any message.
-    if log.last_seq in {0, index} and not await next_message(connection, names.stream, f"{names.log}.*", 1):
+    if log.last_seq in {0, index} and not await get_message(connection, names.stream, 1, f"{names.log}.*"):
         return
     raise ConfigError(
         "cluster_id",
@@ -88,9 +88,8 @@ async def _store(
                 worker, partial(_build, backups, places, connection.config, dependencies, advance)
             )
             await _require_empty(connection, state.index)
-            await objects.delete(
-                partial(is_obsolete, kept=(), through=state.index)
-            )  # from interrupted restores
+            # Interrupted restores may have left objects.
+            await objects.delete(partial(is_obsolete, kept=(), through=state.index))
             return await upload(
                 objects, places.directory(FIRST_GENERATION), state, dependencies.entropy, progress
             )

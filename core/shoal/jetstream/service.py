@@ -28,7 +28,7 @@ from shoal.jetstream.tunnel import Signal
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.model.machine.shared_tokens import SHARED_SINCE
 from shoal.node.node import Dependencies, Node
-from shoal.peers.addresses import reachable_urls
+from shoal.peers.addresses import advertised_url
 
 TICK_S: Final = 1.0
 POLL_S: Final = 0.02
@@ -109,10 +109,7 @@ class JetStreamNode:
 
     async def start(self, url: str = "") -> None:
         """Announce this node to the others, and start all tasks. `url` is the address of the HTTP API."""
-        if url and (advertise := self.node.config.advertise):
-            self._url = f"{url.partition('://')[0]}://{advertise}"
-        elif url:
-            self._url = next(iter(await asyncio.to_thread(reachable_urls, url)), "")
+        self._url = await asyncio.to_thread(advertised_url, url, self.node.config.advertise)
         await self.peers.listen()
         self._messaging.start(self.peers.run())
         for work in (self._tick, self._share_tokens, self._checks.run, self._copies.run):

@@ -1,8 +1,9 @@
-"""Creates the log and the bucket for copies in JetStream, and checks their settings."""
+"""Creates the log and the bucket for copies in JetStream, checks their settings, and reads single messages."""
 
 from __future__ import annotations
 
 import asyncio
+from base64 import b64decode
 from typing import Final
 
 import msgspec
@@ -12,6 +13,7 @@ from shoal.jetstream.connection import PATIENCE_S, ApiError, Connection
 from shoal.jetstream.requirements import Document, bucket_settings, check_stream, check_version, log_settings
 
 _NOT_FOUND: Final = 10059
+_NO_MESSAGE: Final = 10037
 _NAME_IN_USE: Final = 10058
 _NO_PEERS: Final = 10005
 _NEEDS_LIMIT: Final = 10113
@@ -51,6 +53,23 @@ async def check_streams(connection: Connection) -> None:
 async def stream_state(connection: Connection, patience_s: float = PATIENCE_S) -> StreamState:
     """Ask for the state of the log. Raises NotFound if the log does not exist."""
     return _state(await _info(connection, connection.names.stream, patience_s))
+
+
+async def get_message(
+    connection: Connection, stream: str, sequence: int, subject: str | None = None
+) -> tuple[int, bytes] | None:
+    """Ask the stream's leader for the message at `sequence`, and return its sequence and body, or None.
+
+    With `subject`, ask for the first message on that subject from `sequence` on.
+    """
+    request = {"seq": sequence} if subject is None else {"seq": sequence, "next_by_subj": subject}
+    try:
+        found = await connection.api(f"STREAM.MSG.GET.{stream}", request)
+    except ApiError as error:
+        if error.err_code == _NO_MESSAGE:
+            return None
+        raise
+    return found["message"]["seq"], b64decode(found["message"].get("data", ""))
 
 
 def _state(info: Document) -> StreamState:

@@ -89,8 +89,11 @@ def own_place(
     `advertise_peer` overrides the address for peers, and `advertise` the address for clients.
     """
     addresses = reachable_addresses(*peer) if advertise_peer is None else (advertise_peer,)
-    if not url:
-        return Place(addresses, "")
-    scheme = url.partition("://")[0]
-    urls = reachable_urls(url) if advertise is None else [f"{scheme}://{advertise}"]
-    return Place(addresses, next(iter(urls), ""))
+    return Place(addresses, advertised_url(url, advertise))
+
+
+def advertised_url(url: str, advertise: str | None) -> str:
+    """Return the URL for clients of a node that listens at `url`, or "". `advertise` overrides the address."""
+    if url and advertise:
+        return f"{url.partition('://')[0]}://{advertise}"
+    return next(iter(reachable_urls(url)), "") if url else ""

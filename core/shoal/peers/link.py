@@ -104,6 +104,8 @@ class Link(asyncio.Protocol):
         self.handed_over = False
         """Whether the connection has been handed over to the HTTP or enrolment protocol."""
         self.age_ticks = 0
+        self.silent_ticks = 0
+        """The number of ticks since data was last received."""
         self.ended: Final = asyncio.get_running_loop().create_future()
         self._wanted = wanted
         self._owner = owner
@@ -112,15 +114,9 @@ class Link(asyncio.Protocol):
         self._decoder = Decoder(HELLO_BYTES_MAX)
         self._out: list[bytes] = []
         self._out_bytes = 0
-        self._silent_ticks = 0
         self._welcome = not dialled
         self._protocol: str | None = None
         self._ending = False
-
-    @property
-    def silent_ticks(self) -> int:
-        """The number of ticks since data was last received."""
-        return self._silent_ticks
 
     # ------------------------------------------------------------------------------------ asyncio.Protocol
 
@@ -152,7 +148,7 @@ class Link(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Handle bytes from the peer, whose certificate was checked in `connection_made`."""
-        self._silent_ticks = 0
+        self.silent_ticks = 0
         try:
             for value in self._decoder.feed(data):
                 if self._ending:
@@ -189,7 +185,7 @@ class Link(asyncio.Protocol):
     def tick(self) -> None:
         """Close the connection if the handshake is slow or the peer has stopped sending. Called once a second."""
         self.age_ticks += 1
-        self._silent_ticks += 1
+        self.silent_ticks += 1
         if self._transport is None:
             return
         if self._transport.is_closing():
@@ -205,9 +201,9 @@ class Link(asyncio.Protocol):
         elif not self.ready:
             if self.age_ticks > HELLO_TICKS:
                 self.end("the peer has not sent a hello message")
-        elif self._silent_ticks > SILENT_TICKS:
+        elif self.silent_ticks > SILENT_TICKS:
             self.end("the peer has stopped sending")
-        elif self._silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
+        elif self.silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
             self._send_control(Pong(0))  # keep-alive: the peer's pings are stuck behind its large message
 
     def ping(self, number: int) -> None:

@@ -89,7 +89,8 @@ class PeerTransport:
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
     ) -> None:
-        self._identity: TlsIdentity = identity
+        self.identity = identity
+        """The key and certificate for new connections. Change it with `reload`."""
         self._hello = hello
         self._refusal = refusal
         self._receive = received
@@ -117,21 +118,16 @@ class PeerTransport:
         self.ticks = 0
         self._acceptor = Acceptor(
             partial(Link, self),
-            lambda: self._identity.accept,
+            lambda: self.identity.accept,
             handshake_timeout_s=handshake_timeout_s,
             sleep=sleep,
         )
         self._ticking = asyncio.ensure_future(self._tick())
 
     @property
-    def identity(self) -> TlsIdentity:
-        """The key and certificate for new connections."""
-        return self._identity
-
-    @property
     def cluster_id(self) -> str:
         """The cluster whose certificates are accepted."""
-        return self._identity.cluster_id
+        return self.identity.cluster_id
 
     async def listen(self, address: str) -> tuple[str, int]:
         """Accept connections on `HOST:PORT`, and return the bound address. Raises OSError, ValueError."""
@@ -140,7 +136,7 @@ class PeerTransport:
     def dial(self, peers: Mapping[str, Sequence[str]]) -> None:
         """Stay connected to exactly the nodes in `peers`, which maps each node id to its addresses."""
         wanted = {
-            node_id: tuple(where) for node_id, where in peers.items() if node_id != self._identity.node_id
+            node_id: tuple(where) for node_id, where in peers.items() if node_id != self.identity.node_id
         }
         for node_id in self._diallers.keys() - wanted.keys():
             leaving = asyncio.ensure_future(self._diallers.pop(node_id).close())
@@ -150,7 +146,16 @@ class PeerTransport:
             if node_id in self._diallers:
                 self._diallers[node_id].set_addresses(addresses)
             else:
-                self._diallers[node_id] = self._dialler(node_id, addresses)
+                self._diallers[node_id] = Dialler(
+                    node_id,
+                    addresses,
+                    self._connect,
+                    lost=self._lost,
+                    broken=self._broken,
+                    clock=self._clock,
+                    source=self._random,
+                    sleep=self._sleep,
+                )
 
     def probe(self, addresses: Sequence[str]) -> None:
         """Look for nodes at `addresses`, and pass each node found to the `seen` callback.
@@ -182,13 +187,12 @@ class PeerTransport:
 
     def connected(self, node_id: str) -> bool:
         """Whether `send` has a control connection to the node."""
-        dialler = self._diallers.get(node_id)
-        return dialler is not None and dialler.control is not None and dialler.control.ready
+        return self.address_of(node_id) is not None
 
     def responds(self, node_id: str) -> bool:
         """Return whether `node_id` is the local node, or a connected peer that has sent something recently."""
         dialler = self._diallers.get(node_id)
-        return node_id == self._identity.node_id if dialler is None else dialler.responds()
+        return node_id == self.identity.node_id if dialler is None else dialler.responds()
 
     def is_connected_from(self, node_id: str) -> bool:
         """Return whether the peer `node_id` has dialled this node and is still connected."""
@@ -222,10 +226,6 @@ class PeerTransport:
         dialler = self._diallers.get(node_id)
         return None if dialler is None else dialler.rtt_ms()
 
-    def http_context(self) -> ssl.SSLContext:
-        """The TLS context for HTTP requests to the peer port of another node."""
-        return self._identity.http
-
     def vouches(self, node_id: str, certificate: bytes | None) -> bool:
         """Return whether `certificate` (DER, already verified by TLS) names `node_id` and has a trusted key."""
         known = self._known.get(node_id)
@@ -256,12 +256,12 @@ class PeerTransport:
                 link.end()
 
     def reload(self, identity: TlsIdentity) -> None:
-        """Use `identity` for new connections. Raises ConfigError if it belongs to another node."""
-        if (identity.cluster_id, identity.node_id) != (self.cluster_id, self._identity.node_id):
+        """Use `identity` for new connections, and keep the open ones. Raises ConfigError if it is another node's."""
+        if (identity.cluster_id, identity.node_id) != (self.cluster_id, self.identity.node_id):
             raise ConfigError(
                 "identity", f"the certificate is for another node, {identity.node_id}: restart to use it"
             )
-        self._identity = identity
+        self.identity = identity
 
     async def close(self) -> None:
         """Close all connections and stop listening."""
@@ -289,7 +289,7 @@ class PeerTransport:
             asyncio.get_running_loop().call_soon(link.end)
 
     def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
-        if peer.hello.node_id == self._identity.node_id:
+        if peer.hello.node_id == self.identity.node_id:
             if peer.hello.life.run == self._hello().life.run:
                 link.end()  # this node has dialled its own address
                 return None
@@ -380,26 +380,14 @@ class PeerTransport:
             for dialler in self._diallers.values():
                 dialler.tick()
 
-    def _dialler(self, node_id: str, addresses: tuple[str, ...]) -> Dialler:
-        return Dialler(
-            node_id,
-            addresses,
-            self._connect,
-            lost=self._lost,
-            broken=self._broken,
-            clock=self._clock,
-            source=self._random,
-            sleep=self._sleep,
-        )
-
     async def _connect(self, address: str, node_id: str) -> Link:
         link = Link(self, address, dialled=True, wanted=node_id)
-        return await open_link(link, self._identity.dial, self._handshake_timeout_s)
+        return await open_link(link, self.identity.dial, self._handshake_timeout_s)
 
     async def _probe(self, address: str) -> None:
         link = Link(self, address, dialled=True, probes=True)
         try:
-            await open_link(link, self._identity.dial, self._handshake_timeout_s)
+            await open_link(link, self.identity.dial, self._handshake_timeout_s)
             await link.ended
             if link.peer is None:
                 await self._explain(link, "")

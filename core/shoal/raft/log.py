@@ -72,6 +72,10 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         """The number of votes needed to commit."""
         return sum(member.voter for member in self.members) // 2 + 1
 
+    def find(self, node_id: str) -> Member | None:
+        """Return the member with this node id, whatever its incarnation, or None."""
+        return next((member for member in self.members if member.node_id == node_id), None)
+
 
 def level_at(configurations: Sequence[tuple[int, Configuration]], index: int) -> int:
     """The feature level in force after entry `index`, given a log's (index, configuration) pairs."""

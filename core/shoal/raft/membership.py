@@ -43,7 +43,7 @@ def check_change(before: Configuration, after: Configuration) -> None:
 
 def with_learner(before: Configuration, learner: Member) -> Configuration:
     """Return the configuration with `learner` added. Raises ChangeRefused if its node id is already in use."""
-    found = next((m for m in before.members if m.node_id == learner.node_id), None)
+    found = before.find(learner.node_id)
     if found is not None:
         state = (
             "in the cluster"
@@ -92,9 +92,8 @@ def with_level(before: Configuration, feature_level: int) -> Configuration:
 
 
 def _require(configuration: Configuration, node_id: str) -> Member:
-    for member in configuration.members:
-        if member.node_id == node_id:
-            return member
+    if (found := configuration.find(node_id)) is not None:
+        return found
     known = ", ".join(member.node_id for member in configuration.members) or "nobody"
     raise ChangeRefused(f"{node_id} is not a member; the members are {known}")
 

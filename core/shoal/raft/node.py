@@ -148,12 +148,6 @@ class RaftNode:
             for node_id, progress in self._leading.progress.items()
         }
 
-    def has_quorum(self) -> bool:
-        """Return whether this node has recently heard from a quorum (if it leads) or from the leader (if not)."""
-        if self._leading is not None:
-            return self._leading.has_quorum()
-        return self._state.has_recent_leader
-
     @property
     def is_alone(self) -> bool:
         """Whether this node is the only voter."""

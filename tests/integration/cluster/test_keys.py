@@ -37,23 +37,23 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
         return member.key_hash
 
     node = cluster.up["n2"].node
-    node._use_identity(new)  # Like KeyWatch, this closes no connection.
+    node.transport.reload(new)  # Like KeyWatch, this closes no connection.
     # The old key is valid until the change is committed, and an election can discard a change that is not.
     logs = [member.node._driver.core.log for member in cluster.up.values()]
     await until(lambda: all(is_retired(log.committed_configuration, old.key_hash) for log in logs))
     assert known() == new.key_hash
-    await until(lambda: all(member.node.is_alive("n2") for member in cluster.up.values()))
-    node._use_identity(old)
+    await until(lambda: all(member.node.members.alive("n2") for member in cluster.up.values()))
+    node.transport.reload(old)
     for link in [link for member in cluster.up.values() for link in member.node.transport._links]:
         link.end()
-    await until(lambda: not leader.node.is_alive("n2"))
+    await until(lambda: not leader.node.members.alive("n2"))
     with caplog.at_level(logging.WARNING, "shoal.cluster"):
         await until(lambda: "a replaced key of n2" in caplog.text)
     assert known() == new.key_hash
     await until(lambda: "its key was replaced by a newer one" in str(node.obstacle()))
     assert not node.watch.removed
-    node._use_identity(new)
-    await until(lambda: leader.node.is_alive("n2"))
+    node.transport.reload(new)
+    await until(lambda: leader.node.members.alive("n2"))
 
 
 async def test_a_new_leader_that_saw_only_the_old_key_does_not_restore_it(cluster: InProcessCluster) -> None:
@@ -63,7 +63,7 @@ async def test_a_new_leader_that_saw_only_the_old_key_does_not_restore_it(cluste
     tls_dir = cluster.directory / "tls" / "n2"
     await asyncio.to_thread(partial(issue, cluster.authority, "n2", tls_dir, renew=True))
     new = await asyncio.to_thread(load_identity, tls_dir)
-    cluster.up["n2"].node._use_identity(new)
+    cluster.up["n2"].node.transport.reload(new)
     members = leader.node.members
     await until(lambda: retired(leader, "n2", old_peer.key_hash))
     members.discovered["n2"] = old_peer

@@ -121,7 +121,7 @@ async def test_a_waiting_member_acknowledges_nothing_to_nodes_that_would_count_i
     for node_id in ("n1", "n2"):
         monkeypatch.setattr(cluster.up[node_id].node.stale_members, "objection", lambda _: None)
     third = await move(cluster, "n3")
-    await until(lambda: first.node.is_alive("n3") and third.node.is_alive("n1"))
+    await until(lambda: first.node.members.alive("n3") and third.node.members.alive("n1"))
     had = third.node._driver.core.log.last_index
     await first.http.append("s", 1)
     await cluster.stop("n2")
@@ -175,7 +175,7 @@ async def test_a_waiting_member_stops_waiting_after_it_recovers_the_cluster(
     second = await move(cluster, "n2")
     await until(lambda: waits(second))
     await cluster.stop("n1")
-    await until(lambda: second.node._driver.leader is None and not second.node.is_alive("n1"))
+    await until(lambda: second.node._driver.leader is None and not second.node.members.alive("n1"))
     await second.change("recover", node_id="n2", cluster_id="reef")
     await cluster.ready("n2")
     await until(lambda: not waits(second))

@@ -56,7 +56,7 @@ async def assert_all_caught_up(cluster: InProcessCluster) -> None:
     nodes = [member.node for member in cluster.up.values()]
     await until(lambda: not any(node.stale_members.instance.forgot for node in nodes))
     await until(lambda: all(voters(member) == 3 for member in cluster.up.values()))
-    await until(lambda: all(node.is_alive(other) for node in nodes for other in cluster.up))
+    await until(lambda: all(node.members.alive(other) for node in nodes for other in cluster.up))
     for node_id in cluster.up:
         await cluster.ready(node_id)
         assert await streams_of(cluster, node_id) == [200, 404]
@@ -96,7 +96,7 @@ async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluste
     await cluster.stop("n2")
     (cluster.directory / "n3" / MEMBER_STARTS_FILE).unlink()
     second, third = await cluster.start("n2"), await cluster.start("n3")
-    await until(lambda: third.node.is_alive("n2") and second.node.is_alive("n3"))
+    await until(lambda: third.node.members.alive("n2") and second.node.members.alive("n3"))
     now_ms, core = third.node.node.dependencies.clock.monotonic_ms, third.node._driver.core
     end_ms = now_ms() + 3 * core.timeout_ms
     await until(lambda: now_ms() > end_ms)

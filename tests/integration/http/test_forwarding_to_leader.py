@@ -279,14 +279,16 @@ async def renew_key(cluster: InProcessCluster, leader: Member, follower: Member)
     tls_dir = cluster.directory / "tls" / "n1"
     former = await asyncio.to_thread(load_identity, tls_dir)
     await asyncio.to_thread(partial(issue, cluster.authority, "n1", tls_dir, renew=True))
-    leader.node._use_identity(await asyncio.to_thread(load_identity, tls_dir))
+    leader.node.transport.reload(await asyncio.to_thread(load_identity, tls_dir))
     # The follower closes the connections with the former key only after it has learned that the change is committed.
     log, transport = follower.node.node.driver.core.log, follower.node.transport
     await until(lambda: is_retired(log.committed_configuration, former.key_hash))
     await until(lambda: all(link.peer.key_hash != former.key_hash for link in transport._links if link.peer))
     await until(
         lambda: (
-            transport.is_connected_from("n1") and leader.node.is_alive("n2") and follower.node.is_alive("n1")
+            transport.is_connected_from("n1")
+            and leader.node.members.alive("n2")
+            and follower.node.members.alive("n1")
         )
     )
     await cluster.restore_leader("n1")

@@ -277,7 +277,7 @@ async def test_another_cluster_is_reported_once_and_never_merged(caplog: pytest.
         for node_id, cluster_id in (("two", "pond"), ("three", "pond"), ("four", ""), ("five", "reef")):
             send(port, encode(Beacon(cluster_id, node_id, (f"{node_id}:1",), 1, 1), SECRET))
             await node.found.get()
-        assert [peer.node_id for peer in node.discovery.strangers()] == ["three", "two"]
+        assert [peer.node_id for peer in node.discovery.peers()] == ["five", "four", "three", "two"]
         assert node.discovery.addresses() == ["five:1", "four:1"]
     assert caplog.text.count("another cluster, pond, is on this network") == 1
 
@@ -302,7 +302,6 @@ async def test_discovery_without_a_beacon_only_listens(tmp_path: Path) -> None:
         for node in (listener, one, two):
             await node.next_round()
         assert {(await listener.found.get()).node_id, (await listener.found.get()).node_id} == {"one", "two"}
-        assert listener.discovery.strangers() == []
         assert {peer.node_id for peer in one.discovery.peers()} == {"two"}
     assert not (tmp_path / PEERS_FILE).exists()
 

@@ -173,10 +173,10 @@ async def test_a_message_may_take_longer_than_the_silence_timeout(cluster: PeerN
     (receiving,) = (link for link in two.transport._links if link._decoder.unfinished)
     for place in range(1, 10):
         bulk._transport.write(frame[place : place + 1])
-        await until(lambda: receiving._silent_ticks == 0)
+        await until(lambda: receiving.silent_ticks == 0)
         receiving.tick()
         bulk.tick()
-        await until(lambda: bulk._silent_ticks == 0)
+        await until(lambda: bulk.silent_ticks == 0)
     bulk._transport.write(frame[10:])
     await until(lambda: two.received == [("one", "a large event")])
 
@@ -351,7 +351,7 @@ class Echo(asyncio.Protocol):
 
 async def open_http(one: Node, two: Node) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     host, port = two.address.split(":")
-    tls = one.transport.http_context()
+    tls = one.transport.identity.http
     return await asyncio.open_connection(host, int(port), ssl=tls, server_hostname="")
 
 

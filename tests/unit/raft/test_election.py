@@ -82,7 +82,6 @@ def test_a_leader_with_a_quorum_remains_the_leader() -> None:
     cluster.cut("D", "E")
     cluster.run(5 * cluster["A"].timeout_ms)
     assert cluster["A"].role == "leader"
-    assert cluster["A"].has_quorum()
 
 
 @pytest.mark.parametrize("pre", [True, False])
