@@ -69,7 +69,7 @@ class SimulatedNode:
             case Fetch(sequence):
                 world.send(self, partial(world.fetch, self, sequence))
             case Heartbeat():
-                world.send(self, partial(world.broadcast, lambda log: partial(log.heard, action)))
+                world.send(self, partial(world.broadcast, lambda log: partial(log.on_heartbeat, action)))
             case Committed(entries):
                 for entry in entries:
                     self.entries.append(entry)
@@ -217,7 +217,7 @@ class BelievesWrongSequence(JetStreamLog):
     def refused(self, record_id, why, reason, now_ms) -> None:
         if why == "sequence" and (write := self._in_flight(record_id)) is not None:
             self._write = None
-            self._answer(write.reads, -1)
+            self._complete_reads(write.reads, -1)
             self._report(write.proposal, Superseded(0))
         super().refused(record_id, why, reason, now_ms)
 

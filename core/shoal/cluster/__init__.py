@@ -1,1 +1,4 @@
-"""Runs a node as a member of a cluster: bootstrap, membership changes, monitoring and catching up."""
+"""Runs a node as a member of a Raft cluster: bootstrap, membership changes, monitoring and catching up.
+
+`cluster_node` connects these parts to the node and to `shoal.peers`. `token_sync` also serves nodes on JetStream.
+"""

@@ -128,9 +128,9 @@ class Bootstrap:
         promise = self._promise
         if promise is not None:
             return self._status_of(promise)
-        obstacle = self._obstacle()
-        if obstacle:
-            return obstacle
+        reason = self._why_not_ready()
+        if reason:
+            return reason
         first = min(self._eligible())
         return f"{self._known()}; waiting for {first}, the first by name, to start the cluster"
 
@@ -139,7 +139,7 @@ class Bootstrap:
     def _restart_wait(self, now_ms: int) -> None:
         """Restart the `STABLE_MS` wait that precedes asking for promises, because the known nodes have changed."""
         if self._promise is None:
-            mine = not self._obstacle() and min(self._eligible()) == self._own.node_id
+            mine = not self._why_not_ready() and min(self._eligible()) == self._own.node_id
             self.deadline_ms = now_ms + STABLE_MS if mine else None
 
     def _ask(self, now_ms: int) -> None:
@@ -200,9 +200,9 @@ class Bootstrap:
 
     def _objection(self, sender_id: str, members: tuple[Member, ...]) -> str:
         """Return why this node must not promise to join `members`, or "" if it may promise."""
-        obstacle = self._obstacle()
-        if obstacle:
-            return f"{self._own.node_id}: {obstacle}"[:300]
+        reason = self._why_not_ready()
+        if reason:
+            return f"{self._own.node_id}: {reason}"[:300]
         seen = {node_id: _identity(each.member()) for node_id, each in self._eligible().items()}
         if [member.node_id for member in members] != sorted(seen) or any(
             _identity(member) != seen[member.node_id] for member in members
@@ -255,7 +255,7 @@ class Bootstrap:
             if each.cluster_id == mine or (mine == "" and not each.empty)
         }
 
-    def _obstacle(self) -> str:
+    def _why_not_ready(self) -> str:
         """Return why the known nodes cannot form a cluster, or "" if they can."""
         eligible = self._eligible()
         full = sorted(node_id for node_id, each in eligible.items() if not each.empty)
@@ -282,7 +282,7 @@ class Bootstrap:
         names = ", ".join(member.node_id for member in promise.members)
         if promise.begun:
             return f"the cluster of {names} has begun"
-        gone = [member.node_id for member in promise.members if self._is_another(member)]
+        gone = [member.node_id for member in promise.members if self._was_replaced(member)]
         if gone:
             return (
                 f"this node has promised to join the cluster of {names}, but {', '.join(gone)} was wiped or replaced "
@@ -296,7 +296,7 @@ class Bootstrap:
         )
         return f"the cluster of {names} waits for {', '.join(missing)} to agree{refusals}"
 
-    def _is_another(self, member: Member) -> bool:
+    def _was_replaced(self, member: Member) -> bool:
         known = self._candidates.get(member.node_id)
         return known is not None and _identity(known.member()) != _identity(member)
 

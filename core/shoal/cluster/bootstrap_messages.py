@@ -83,19 +83,19 @@ def decode(body: bytes) -> Message | None:
         message: Message = _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
-    return message if _sane(message) else None
+    return message if _is_valid(message) else None
 
 
-def _sane(message: Message) -> bool:
+def _is_valid(message: Message) -> bool:
     if isinstance(message, BootstrapGrant):
         return len(message.members_hash) == hashlib.sha256().digest_size
     if isinstance(message, Refuse):
         return _is_line(message.reason)
     members = message.members
-    return 2 <= len(members) <= MEMBERS_MAX and all(_sane_member(member) for member in members)
+    return 2 <= len(members) <= MEMBERS_MAX and all(_is_valid_member(member) for member in members)
 
 
-def _sane_member(member: Member) -> bool:
+def _is_valid_member(member: Member) -> bool:
     texts = (member.node_id, member.url, *member.addresses)
     return (
         member.node_id != ""

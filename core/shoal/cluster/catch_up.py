@@ -1,6 +1,6 @@
 """Copies the databases to a node that is too far behind to catch up from the journals (a Raft snapshot).
 
-The sender is limited by `AHEAD_CHUNKS` and `RATE_BYTES_S`. An interrupted transfer resumes where it stopped, even after
+`WINDOW_CHUNKS` and `RATE_BYTES_S` limit the sender. An interrupted transfer resumes where it stopped, even after
 a restart. The receiver then closes, installs the copy (`shoal.storage.transfer.install`), and reopens.
 """
 
@@ -22,7 +22,7 @@ from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly, for_a_witness
 
-AHEAD_CHUNKS: Final = 16
+WINDOW_CHUNKS: Final = 16
 RATE_BYTES_S: Final = 16 * 1024 * 1024
 SILENCE_S: Final = 10.0
 """A transfer is aborted if the other node is silent for this long."""
@@ -208,7 +208,7 @@ class CatchUp:
 
     async def _send_all(self, sending: _Sending, chunks: Iterator[bytes]) -> None:
         while (data := await run_job(self._thread(), partial(next, chunks, None))) is not None:
-            while sending.sent - sending.taken >= AHEAD_CHUNKS:
+            while sending.sent - sending.taken >= WINDOW_CHUNKS:
                 sending.moved.clear()
                 async with asyncio.timeout(SILENCE_S):
                     await sending.moved.wait()

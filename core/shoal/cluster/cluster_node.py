@@ -31,7 +31,7 @@ from shoal.enrolment.signer import Enroller, can_enrol
 from shoal.errors import ConfigError, NoLeader, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Dependencies, Node
-from shoal.peers.addresses import Place, own_place
+from shoal.peers.addresses import Advertised, find_advertised
 from shoal.peers.frames import FrameError
 from shoal.peers.hello import PROTOCOL_VERSION, Hello, PeerSeen, Refusal
 from shoal.peers.transport import PeerTransport
@@ -114,7 +114,7 @@ class ClusterNode:
         node.feature_level.others = self.members.feature_levels
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
         self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
-        self.watch = ClusterMonitor(
+        self.monitor = ClusterMonitor(
             node,
             self.transport,
             self.members,
@@ -122,7 +122,7 @@ class ClusterNode:
             stale_members=self.stale_members,
             duplicates=duplicates,
         )
-        self.members.is_reported_removed = lambda: self.watch.removed
+        self.members.is_reported_removed = lambda: self.monitor.removed
         self.members.waiting_member = self.stale_members.waiting_member
         self.keys = KeyWatch(identity_files(tls_dir), partial(load_identity, tls_dir), self.transport.reload)
 
@@ -179,7 +179,7 @@ class ClusterNode:
             raise ConfigError("peer_listen", f"cannot listen on {wanted}: {error}") from error
         config = self.config
         find_addresses = partial(
-            own_place, peer, url, advertise=config.advertise, advertise_peer=config.advertise_peer
+            find_advertised, peer, url, advertise=config.advertise, advertise_peer=config.advertise_peer
         )
         self.members.place = await asyncio.to_thread(find_addresses)
         driver, node = self._driver, self.node
@@ -236,7 +236,7 @@ class ClusterNode:
         )
 
     def _on_refused(self, node_id: str, refusal: Refusal) -> None:
-        self.watch.refused(node_id, refusal.reason)
+        self.monitor.refused(node_id, refusal.reason)
         self.stale_members.refused(node_id, refusal)
 
     def _on_seen(self, seen: PeerSeen) -> None:
@@ -244,7 +244,7 @@ class ClusterNode:
             if self.members.find(seen.hello.node_id) is not None:
                 self.on_member(seen.hello.node_id, seen.addresses_to_try)
             self._bootstrap.seen(seen)
-            self.transport.dial(self.members.where())
+            self.transport.dial(self.members.addresses_to_dial())
 
     def _on_lost(self, node_id: str) -> None:
         self._driver.lost(node_id)
@@ -269,7 +269,7 @@ class ClusterNode:
         return self.transport.address_of(node_id)
 
     def _why_leaderless(self) -> Unavailable:
-        return self.watch.obstacle() or NoLeader("no leader is known at the moment: try again")
+        return self.monitor.obstacle() or NoLeader("no leader is known at the moment: try again")
 
     async def until_other(self, node_id: str) -> None:
         """Wait until `node_id` is no longer the leader or can no longer be reached."""
@@ -287,7 +287,7 @@ class ClusterNode:
 
     def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
         """Return whether `certificate` belongs to the member `node_id` and its key is still valid."""
-        return self.transport.vouches(node_id, certificate)
+        return self.transport.has_certificate(node_id, certificate)
 
     # -- messages --------------------------------------------------------------------------------
 
@@ -317,7 +317,7 @@ class ClusterNode:
             await asyncio.sleep(TICK_S)
             self._measure()
             self._on_change()  # the members or their addresses may have changed
-            self.watch.tick()
+            self.monitor.tick()
             self.stale_members.tick()
             if self.members.configuration.members:
                 # This node has a member list, either from its own bootstrap or from a leader. Stop bootstrapping.
@@ -343,7 +343,7 @@ class ClusterNode:
             hints = dict.fromkeys((*self.hints(), *self.members.shared_addresses()))
             self.transport.probe([a for a in hints if a not in self.members.place.addresses])
 
-    async def _follow_interfaces(self, find_addresses: Callable[[], Place]) -> None:
+    async def _follow_interfaces(self, find_addresses: Callable[[], Advertised]) -> None:
         """Poll this node's addresses and announce changes. While the network is down, keep the previous addresses."""
         failing = False
         while True:
@@ -370,7 +370,10 @@ class ClusterNode:
         leader = self._driver.leader
         if own is None or leader is None:
             return
-        if not holds_key(own, self.transport.identity.key_hash) or Place(own.addresses, own.url) != place:
+        if (
+            not holds_key(own, self.transport.identity.key_hash)
+            or Advertised(own.addresses, own.url) != place
+        ):
             address = self.transport.address_of(leader)
             self.transport.probe([] if address is None else [address])
 
@@ -386,14 +389,14 @@ class ClusterNode:
         self._on_moved()
 
     def _on_change(self) -> None:
-        self.transport.dial(self.members.where())
+        self.transport.dial(self.members.addresses_to_dial())
         self.transport.recheck()
 
     # -- shoal.http.protocol.context.ServedCluster --------------------------------------------------------
 
     def obstacle(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests, or None if it can serve them."""
-        return self.watch.obstacle()
+        return self.monitor.obstacle()
 
     @property
     def peer_port(self) -> int | None:
@@ -404,7 +407,7 @@ class ClusterNode:
     @property
     def lag_ms(self) -> int:
         """How long this node has been behind the commit index."""
-        return self.watch.lag_ms
+        return self.monitor.lag_ms
 
     async def accept(self, node_id: str) -> None:
         """Approve a member's move to different hardware. Raises InvalidRequest, Unavailable."""
@@ -412,11 +415,11 @@ class ClusterNode:
 
     def stats(self) -> dict[str, float]:
         """Return the cluster metrics of this node."""
-        return self.watch.stats()
+        return self.monitor.stats()
 
     def view(self) -> dict[str, Any]:
         """The cluster as this node sees it: the body of `GET /v1/cluster`."""
-        return self.watch.view()
+        return self.monitor.view()
 
 
 def _require_own_data(node: Node, identity: TlsIdentity) -> None:

@@ -26,7 +26,7 @@ class DuplicateIdentities:
 
     def receive(self, seen: PeerSeen) -> None:
         """Record that another node with the same identity has connected."""
-        run = seen.hello.life.run
+        run = seen.hello.process.run
         announced = self._contacts.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]
         if run in self._contacts or len(self._contacts) < DUPLICATES_MAX:
             self._contacts[run] = (seen.reached or announced, self._now_ms())

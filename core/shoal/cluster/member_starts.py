@@ -38,14 +38,14 @@ class StartsRecord(msgspec.Struct, frozen=True):
     """The content of `MEMBER_STARTS_FILE`.
 
     - `forgot`: whether this node has lost log entries that it had acknowledged.
-    - `lives`: the latest process of each member.
+    - `processes`: the latest process of each member.
     - `starts`: the boot number and the random run id of each recent start of this node.
     - `accepted`: hashes of the hardware that an operator has approved for this node.
     """
 
     format: int = _FORMAT
     forgot: bool = False
-    lives: tuple[KnownProcess, ...] = ()
+    processes: tuple[KnownProcess, ...] = msgspec.field(default=(), name="lives")
     starts: tuple[tuple[int, bytes], ...] = ()
     accepted: tuple[bytes, ...] = ()
 
@@ -64,19 +64,19 @@ class MemberProcesses:
         """Forget the nodes that are no longer members, so that they cannot displace a member in `restore`."""
         self._known = {node_id: known for node_id, known in self._known.items() if node_id in node_ids}
 
-    def restore(self, lives: Sequence[KnownProcess]) -> None:
+    def restore(self, processes: Sequence[KnownProcess]) -> None:
         """Restore the record of each member's latest process, as saved before this node restarted."""
-        self._known = {instance.node_id: instance for instance in lives[:MEMBERS_MAX]}
+        self._known = {instance.node_id: instance for instance in processes[:MEMBERS_MAX]}
 
     def is_last(self, seen: PeerSeen) -> bool:
         """Return whether the peer is the same process that was last recorded for its node id."""
         known = self._known.get(seen.hello.node_id)
-        return known is not None and known.run == seen.hello.life.run != b""
+        return known is not None and known.run == seen.hello.process.run != b""
 
     def objection(self, seen: PeerSeen) -> Refusal | None:
         """Return a refusal if the peer started from an old copy of its data directory, and otherwise None."""
         hello, known = seen.hello, self._known.get(seen.hello.node_id)
-        instance = hello.life
+        instance = hello.process
         if known is None or known.incarnation != hello.incarnation or instance.boot == 0 or instance.forgot:
             return None
         follows = instance.boot > known.boot and dict(instance.starts).get(known.boot, known.run) == known.run
@@ -101,7 +101,7 @@ class MemberProcesses:
 
     def remember(self, seen: PeerSeen) -> bool:
         """Record the process that sent an accepted hello. Return whether the record changed and must be saved."""
-        return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.life)
+        return self.keep(seen.hello.node_id, seen.hello.incarnation, seen.hello.process)
 
     def keep(self, node_id: str, incarnation: bytes, instance: ProcessInstance) -> bool:
         """Record a member's process, and return whether the record changed.

@@ -19,8 +19,8 @@ from shoal.base.address import split_address
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import Change, MembershipChanges
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
-from shoal.peers.addresses import Place
-from shoal.peers.hello import KNOWN_MAX, OLD_KEY, OLD_RELEASE, STRANGER, Hello, PeerSeen, Refusal
+from shoal.peers.addresses import Advertised
+from shoal.peers.hello import KNOWN_MAX, NOT_A_MEMBER, OLD_KEY, OLD_RELEASE, Hello, PeerSeen, Refusal
 from shoal.peers.transport import PeerTransport
 from shoal.raft import membership
 from shoal.raft.errors import ChangeRefused
@@ -32,7 +32,7 @@ CAUGHT_UP_ENTRIES: Final = 64
 """A learner becomes a voter when it lacks at most this many entries."""
 RETRY_S: Final = 0.5
 CANDIDATES_MAX: Final = 64
-KNOWN_OF_EACH: Final = 3
+SHARED_ADDRESSES_MAX: Final = 3
 """How many addresses of each node are shared with other nodes."""
 POLL_S: Final = 0.01
 """The polling interval during a leadership transfer."""
@@ -69,7 +69,7 @@ class Membership:
         self._discovered_ms: dict[str, int] = {}
         self._former_members: set[str] = set()
         self._warned_key = b""
-        self.place = Place((), "")
+        self.place = Advertised((), "")
         self.is_reported_removed: Callable[[], bool] = lambda: False
         """Whether the other members report that this node was removed."""
         self.waiting_member: Callable[[], str] = lambda: ""
@@ -103,7 +103,7 @@ class Membership:
     def has_forgotten(self, node_id: str) -> bool:
         """Return whether a node reports having lost entries that it acknowledged. Such a node's acks are ignored."""
         seen = self.discovered.get(node_id)
-        return seen is not None and seen.hello.life.forgot
+        return seen is not None and seen.hello.process.forgot
 
     def has_other_key(self, node_id: str, key_hash: bytes) -> bool:
         """Return whether a member named `node_id` exists and its key differs from `key_hash`."""
@@ -133,7 +133,7 @@ class Membership:
         ]
         if not named and self._known():
             return Refusal(
-                STRANGER, "it is not a member, or its data was replaced: add it with `shoal cluster add`"
+                NOT_A_MEMBER, "it is not a member, or its data was replaced: add it with `shoal cluster add`"
             )
         if named and all(is_retired(configuration, seen.key_hash) for configuration in named):
             return Refusal(
@@ -155,7 +155,7 @@ class Membership:
         uses the node id, so that a removed node can be added again.
         """
         node_id = seen.hello.node_id
-        if is_retired(self.configuration, seen.key_hash) and self._has_better_key(node_id):
+        if is_retired(self.configuration, seen.key_hash) and self._has_valid_key(node_id):
             self._warn_of(seen)
             return False
         before = self.discovered.get(node_id)
@@ -168,7 +168,7 @@ class Membership:
         self._hello_received.set()
         return True
 
-    def _has_better_key(self, node_id: str) -> bool:
+    def _has_valid_key(self, node_id: str) -> bool:
         """Return whether `node_id` is in use by a member, or by a discovered node with a key that is not retired."""
         seen = self.discovered.get(node_id)
         return self.find(node_id) is not None or (
@@ -206,7 +206,7 @@ class Membership:
             self._discovered_ms.pop(node_id, None)
         self._former_members = known
 
-    def where(self) -> Mapping[str, tuple[str, ...]]:
+    def addresses_to_dial(self) -> Mapping[str, tuple[str, ...]]:
         """Map each node that this node should stay connected to, by id, to that node's addresses.
 
         These nodes are the other members or, while no members are known, all discovered nodes.
@@ -233,7 +233,7 @@ class Membership:
     def known_addresses(self) -> tuple[str, ...]:
         """The addresses of the discovered nodes. They are sent to peers, so that all nodes find each other."""
         addresses = [
-            seen.addresses_to_try[:KNOWN_OF_EACH]
+            seen.addresses_to_try[:SHARED_ADDRESSES_MAX]
             for seen in self.discovered.values()
             if seen.hello.addresses or seen.reached
         ]
@@ -285,7 +285,7 @@ class Membership:
             if self.has_forgotten(member.node_id):
                 if member.voter:
                     yield membership.with_learner_again(configuration, member.node_id)
-            elif not member.voter and not member.stays_learner and self._lacks(member) <= CAUGHT_UP_ENTRIES:
+            elif not member.voter and not member.stays_learner and self._lag_of(member) <= CAUGHT_UP_ENTRIES:
                 yield membership.with_voter(configuration, member.node_id)
 
     def feature_levels(self) -> dict[str, int]:
@@ -304,7 +304,7 @@ class Membership:
         seen = self.latest_hello(member)
         return 0 if seen is None else seen.hello.feature_level
 
-    def _lacks(self, member: Member) -> int:
+    def _lag_of(self, member: Member) -> int:
         """Return how many committed entries a member lacks.
 
         Until the member has acknowledged an entry, the result exceeds `CAUGHT_UP_ENTRIES`, so it never counts as caught
@@ -335,7 +335,7 @@ class Membership:
         does not connect. Also raises AlreadyExists, InvalidRequest, NoLeader, Unavailable, Timeout.
         """
         self._changes.require_leader()
-        check_place(node_id, address)
+        check_id_or_address(node_id, address)
         if node_id == self.own_id:
             raise AlreadyExists(f"{node_id} is in the cluster already, as its leader", node_id=node_id)
         seen = await self._discover(node_id, address)
@@ -421,7 +421,7 @@ class Membership:
         """Make a learner a voter. Raises InvalidRequest, NoLeader, Unavailable, Timeout."""
         self._changes.require_leader()
         member = self.find(node_id)
-        if member is not None and not member.voter and (lacks := self._lacks(member)) > CAUGHT_UP_ENTRIES:
+        if member is not None and not member.voter and (lacks := self._lag_of(member)) > CAUGHT_UP_ENTRIES:
             raise Unavailable(f"{node_id} still lacks {lacks} entries: promote it when it has caught up")
         await self._change(lambda before: membership.with_voter(before, node_id))
 
@@ -505,7 +505,7 @@ class Membership:
         await self._driver.become_sole_voter(self._random)
 
 
-def check_place(node_id: str | None, address: str | None) -> None:
+def check_id_or_address(node_id: str | None, address: str | None) -> None:
     """Check that the request identifies a node by id or address. Raises InvalidRequest."""
     if node_id is None and address is None:
         raise InvalidRequest("specify a node by its node_id or its address", pointer="node_id")

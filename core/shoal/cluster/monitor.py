@@ -13,7 +13,7 @@ from shoal.cluster.members import CAUGHT_UP_ENTRIES, Membership
 from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.errors import NoLeader, NoQuorum, Unavailable
 from shoal.node.node import Node
-from shoal.peers.hello import OLD_KEY, OLD_RELEASE, STRANGER
+from shoal.peers.hello import NOT_A_MEMBER, OLD_KEY, OLD_RELEASE
 from shoal.peers.transport import PeerTransport
 from shoal.raft.log import Member
 from shoal.raft.membership import voters
@@ -100,7 +100,7 @@ class ClusterMonitor:
     def refused(self, node_id: str, reason: str) -> None:
         """Record that another node has refused a connection from this node."""
         if reason in {OLD_KEY, OLD_RELEASE} or (
-            reason == STRANGER and self._members.find(node_id) is not None
+            reason == NOT_A_MEMBER and self._members.find(node_id) is not None
         ):
             self._refused_by[reason].add(node_id)
 
@@ -187,7 +187,7 @@ class ClusterMonitor:
             return False
         if self._was_member and not members.is_member(own.node_id, own.incarnation):
             return True
-        return self._driver.leader is None and bool(self._refusers(STRANGER))
+        return self._driver.leader is None and bool(self._refusers(NOT_A_MEMBER))
 
     def obstacle(self) -> Unavailable | None:
         """Return an error that says why this node cannot serve requests and what to do, or None if it can serve."""
@@ -234,7 +234,7 @@ class ClusterMonitor:
 
     def _why_removed(self) -> str:
         own = self._members.own_id
-        who = self._refusers(STRANGER) or "its own log"
+        who = self._refusers(NOT_A_MEMBER) or "its own log"
         return (
             f"this node was removed from the cluster, as reported by {who}. To add it again: stop it, move its data "
             f"directory aside, start it, and run `shoal cluster add {own}` on a member"
@@ -262,7 +262,7 @@ class ClusterMonitor:
             f"and {members.configuration.quorum} are needed. "
         )
         if running := members.running():
-            where = members.where()
+            where = members.addresses_to_dial()
             announced = "; ".join(f"{node_id} at {' '.join(where[node_id])}" for node_id in running)
             return counted + (
                 f"These nodes run, but this node cannot connect to the addresses that they announce: {announced}. "

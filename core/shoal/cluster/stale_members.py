@@ -102,7 +102,7 @@ class StaleMemberDetector:
         """Durably increment the boot number. Must run before any peer is contacted. Raises OSError."""
         helper, data_dir = self._node.helper, self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
-        self._processes.restore(self._saved.lives)
+        self._processes.restore(self._saved.processes)
         boot = await run_job(helper, partial(next_boot, data_dir))
         self._record_start(boot, self._saved.starts, forgot=self._saved.forgot)
         self._check_hardware(await run_job(helper, self._node.dependencies.serials))
@@ -148,8 +148,8 @@ class StaleMemberDetector:
             objection = self._processes.objection(seen)
             if objection is not None and len(voters(self._members.configuration)) > _TWO:
                 return objection
-        if seen.hello.life.hardware.waits or self._processes.has_moved(
-            *_key(seen.hello), seen.hello.life.hardware
+        if seen.hello.process.hardware.waits or self._processes.has_moved(
+            *_key(seen.hello), seen.hello.process.hardware
         ):
             member = self._members.find(seen.hello.node_id)
             return self._hardware_changes.refuse(seen, () if member is None else member.addresses)
@@ -160,7 +160,7 @@ class StaleMemberDetector:
 
         If the first process keeps sending, one of the two is a clone. If it has died, its connections soon time out.
         """
-        instance, node_id = seen.hello.life, seen.hello.node_id
+        instance, node_id = seen.hello.process, seen.hello.node_id
         other = self._transport.last_contact_of_duplicate(seen)
         if instance.boot == 0 or other is None:
             self._first_seen_ticks.pop(instance.run, None)
@@ -190,14 +190,14 @@ class StaleMemberDetector:
 
     def on_hello(self, seen: PeerSeen) -> bool:
         """Handle a node's hello. Return False if the node must not be treated as the member that it claims to be."""
-        own, accepts = self.instance.hardware, seen.hello.life.hardware.accepts
+        own, accepts = self.instance.hardware, seen.hello.process.hardware.accepts
         was_accepted = not (own.accepted or set(accepts).isdisjoint(own.digests))
         if was_accepted and self._is_known(seen.hello.node_id):
             self._start(self._accept_own)
         if self.objection(seen) is not None:
             return False
         self._hardware_changes.discard(seen.hello.node_id)
-        if seen.hello.life.forgot or self._processes.objection(seen) is not None:
+        if seen.hello.process.forgot or self._processes.objection(seen) is not None:
             self._driver.core.has_forgotten(seen.hello.node_id, self._now_ms())
         if self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             self._processes.remember(seen)
@@ -217,7 +217,7 @@ class StaleMemberDetector:
             self._deferred_votes[sender] = message
             return False
         seen = self._members.discovered.get(sender)
-        if self.instance.forgot and (seen is None or seen.hello.life.boot == 0):
+        if self.instance.forgot and (seen is None or seen.hello.process.boot == 0):
             return False
         return not self._members.has_forgotten(sender) or sender not in voters(self._members.configuration)
 
@@ -273,7 +273,7 @@ class StaleMemberDetector:
                     if node_id == self._members.own_id:
                         self._start(self._accept_own)
                     elif (seen := self._hardware_changes.find(node_id)) is not None:
-                        self._update_hardware(accepts=seen.hello.life.hardware.digests)
+                        self._update_hardware(accepts=seen.hello.process.hardware.digests)
                         self._transport.probe(seen.addresses_to_try)
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
@@ -288,7 +288,9 @@ class StaleMemberDetector:
         """Return the hardware of a member whose move is pending or accepted. Raises InvalidRequest for other nodes."""
         own = node_id == self._members.own_id
         seen = self._hardware_changes.find(node_id) or self._members.discovered.get(node_id)
-        hardware = self.instance.hardware if own else Hardware() if seen is None else seen.hello.life.hardware
+        hardware = (
+            self.instance.hardware if own else Hardware() if seen is None else seen.hello.process.hardware
+        )
         if not (hardware.accepted or (hardware.waits if own else self._hardware_changes.find(node_id))):
             raise InvalidRequest(
                 f"nothing was changed: {self._members.own_id} knows of no member {node_id!r} that waits to be "
@@ -367,7 +369,7 @@ class StaleMemberDetector:
             self._start(self._accept_own)
         elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)
-        elif self._processes.all() != self._saved.lives:
+        elif self._processes.all() != self._saved.processes:
             self._start(partial(self._save, forgot=self.instance.forgot))
 
     def _update_vote_eligibility(self) -> None:
@@ -411,7 +413,10 @@ class StaleMemberDetector:
 
     async def _save(self, *, forgot: bool) -> None:
         record = StartsRecord(
-            forgot=forgot, lives=self._processes.all(), starts=self.instance.starts, accepted=self._accepted
+            forgot=forgot,
+            processes=self._processes.all(),
+            starts=self.instance.starts,
+            accepted=self._accepted,
         )
         await run_job(self._node.helper, partial(save_record, self._node.config.data_dir, record))
         self._saved = record

@@ -34,11 +34,11 @@ _log: Final = logging.getLogger("shoal.cluster")
 class TokensAt(msgspec.Struct, frozen=True, array_like=True, tag=26, gc=False):
     """Announces that the sender's `tokens.json` reflects the log up to entry `index`.
 
-    `told` is the index of the last `TokensReport` that the sender received, or None if it applies the log itself.
+    `reported_index` is the index of the sender's last received `TokensReport`, or None if it applies the log itself.
     """
 
     index: int
-    told: int | None
+    reported_index: int | None
 
 
 class TokensReport(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
@@ -122,7 +122,7 @@ class TokenSync:
         if level < SHARED_SINCE and not self._record.shared:
             await self._share(_remember)
             return
-        shared = await self._agreed(self._record.index)
+        shared = await self._cluster_tokens(self._record.index)
         waits_for, found = self.behind(shared.index), None
         # Skip the merge if the cluster's tokens are older than this node's `tokens.json`. That happens while the log is
         # still being replayed, or until the leader has sent the tokens.
@@ -150,7 +150,7 @@ class TokenSync:
     def _stateless(self) -> bool:
         return self._node.journal_only.stateless
 
-    async def _agreed(self, index: int) -> SharedTokens:
+    async def _cluster_tokens(self, index: int) -> SharedTokens:
         """Return the cluster's tokens. Raises NoLeader, Timeout.
 
         If the tokens changed after log entry `index`, first catch up with the leader, because a later entry may revoke
@@ -189,7 +189,7 @@ class TokenSync:
 
     # -- the other nodes ------------------------------------------------------------------------
 
-    def _others_ids(self) -> list[str]:
+    def _other_ids(self) -> list[str]:
         own = self._node.consensus.own.node_id
         return [member.node_id for member in self._committed().members if member.node_id != own]
 
@@ -198,7 +198,7 @@ class TokenSync:
         if index == 0:
             return ()
         current = {node_id for node_id, message in self._others.items() if message.index >= index}
-        return tuple(sorted(node_id for node_id in self._others_ids() if node_id not in current))
+        return tuple(sorted(node_id for node_id in self._other_ids() if node_id not in current))
 
     def _announce(self, record: TokenRecord, shared: SharedTokens) -> None:
         """Tell the other members up to which log index this node's `tokens.json` is up to date.
@@ -206,11 +206,16 @@ class TokenSync:
         The leader also sends the tokens themselves to witnesses, which do not apply the log.
         """
         message = TokensAt(record.index, self._from_leader.index if self._stateless else None)
-        for node_id in self._others_ids():
+        for node_id in self._other_ids():
             if self._sent.get(node_id) != message and self._send(node_id, message):
                 self._sent[node_id] = message
             other = self._others.get(node_id)
-            if self._node.leads and other and other.told is not None and other.told < shared.index:
+            if (
+                self._node.leads
+                and other
+                and other.reported_index is not None
+                and other.reported_index < shared.index
+            ):
                 self._send(node_id, TokensReport(shared))
 
 

@@ -158,7 +158,7 @@ class RaftDriver:
     @property
     def replicated_index(self) -> int:
         """The highest index that all members with databases have stored, as far as this node knows."""
-        return self.core.everywhere
+        return self.core.replicated
 
     def dropped(self, first_index: int) -> None:
         """Note that the journal now begins at `first_index`. A member that needs earlier entries gets a copy."""
@@ -317,7 +317,7 @@ class RaftDriver:
         before = self.core
         done: asyncio.Future[LogStart | BaseException] = self._loop.create_future()
         random_bytes = random.getrandbits(8 * MARK_BYTES).to_bytes(MARK_BYTES)
-        write = partial(self._write_sole_voter, before.term, before.log.handed, random_bytes)
+        write = partial(self._write_sole_voter, before.term, before.log.delivered, random_bytes)
         self._worker.submit(write, partial(resolve, done))
         outcome = await done
         self._is_replacing_core = False
@@ -329,13 +329,13 @@ class RaftDriver:
         self._reads.fail_all()
         self._process_ready()
 
-    def _write_sole_voter(self, term: int, handed: int, random_bytes: bytes) -> LogStart:
+    def _write_sole_voter(self, term: int, delivered: int, random_bytes: bytes) -> LogStart:
         """Write the single-voter configuration, and return the log state for the new Raft core.
 
         Runs on the journal's thread, after all writes that the old core requested.
         """
         write_sole_voter(self._log, self.own, term, random_bytes)
-        return read_start(self._log, handed)
+        return read_start(self._log, delivered)
 
     def stop(self) -> None:
         """Stop all work. Pending reads fail, and pending proposals get no result."""

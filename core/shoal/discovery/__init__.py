@@ -1,1 +1,4 @@
-"""Finds other nodes by multicast, mDNS or Kubernetes DNS. The results are only hints: `shoal.peers` verifies them."""
+"""Finds other nodes by multicast, mDNS or Kubernetes DNS.
+
+The results are only hints about where to connect. `shoal.peers` authenticates the nodes.
+"""

@@ -50,7 +50,7 @@ def encode(beacon: Beacon, secret: bytes) -> bytes:
     """Encode and sign a beacon. Raises ValueError if a receiver would refuse it."""
     body = _encoder.encode(beacon)
     size = len(MAGIC) + _MAC_BYTES + len(body)
-    if size > DATAGRAM_BYTES_MAX or not _sane(beacon):
+    if size > DATAGRAM_BYTES_MAX or not _is_valid(beacon):
         raise ValueError(f"the beacon ({size} bytes) or one of its fields is over its limit")
     return MAGIC + _mac(secret, body) + body
 
@@ -66,14 +66,14 @@ def decode(datagram: bytes, secret: bytes) -> Beacon | None:
         beacon = _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
-    return beacon if _sane(beacon) else None
+    return beacon if _is_valid(beacon) else None
 
 
 def _mac(secret: bytes, body: bytes) -> bytes:
     return hmac.digest(secret, MAGIC + body, "sha256")
 
 
-def _sane(beacon: Beacon) -> bool:
+def _is_valid(beacon: Beacon) -> bool:
     names = (beacon.cluster_id, beacon.node_id, *beacon.addresses)
     return (
         len(beacon.addresses) <= ADDRESSES_MAX

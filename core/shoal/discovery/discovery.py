@@ -33,11 +33,11 @@ _log: Final = logging.getLogger("shoal.discovery")
 
 
 class Method(Protocol):
-    """A discovery method. `turn` runs once per interval and returns an error message, or "" on success."""
+    """A discovery method. `poll` runs once per interval and returns an error message, or "" on success."""
 
     name: str
 
-    async def turn(self) -> str: ...
+    async def poll(self) -> str: ...
 
     async def close(self) -> None: ...
 
@@ -195,7 +195,7 @@ class Discovery:
         try:
             while True:
                 try:
-                    problem = await method.turn()
+                    problem = await method.poll()
                 except Exception as error:  # noqa: BLE001 - a failure must not stop the node
                     problem = repr(error)
                 self._log_status(method.name, problem)

@@ -41,7 +41,7 @@ class K8s:
         """The addresses of the pods, including this node's own."""
         return list(self._found) if self._clock.monotonic_ms() - self._found_ms <= self._expire_ms else []
 
-    async def turn(self) -> str:
+    async def poll(self) -> str:
         """Query the DNS. Returns a description of the problem, if there is one."""
         try:
             records = await self._resolve(self._service, self._port)

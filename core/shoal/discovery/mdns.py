@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 SERVICE: Final = "_shoal._tcp.local."
-ASKING_MAX: Final = 16
+QUERIES_MAX: Final = 16
 _QUERY_MS: Final = 3000
 _WILDCARDS: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 - recognised, not listened on
 
@@ -59,7 +59,7 @@ class Mdns:
         """The currently announced peers, sorted by node id."""
         return sorted(self._found.values(), key=lambda peer: peer.node_id)
 
-    async def turn(self) -> str:
+    async def poll(self) -> str:
         """Open the mDNS sockets if needed, and update this node's announcement. Return an error message or "".
 
         The sockets are reopened when the machine's network addresses change.
@@ -117,7 +117,7 @@ class Mdns:
         mine = self._info is not None and name == self._info.name
         if state_change is ServiceStateChange.Removed:
             self._found.pop(name, None)
-        elif not mine and name not in self._queries and len(self._queries) < ASKING_MAX:
+        elif not mine and name not in self._queries and len(self._queries) < QUERIES_MAX:
             task = asyncio.get_running_loop().create_task(self._query(zeroconf, service_type, name))
             self._queries[name] = task
             task.add_done_callback(lambda _: self._queries.pop(name, None))
@@ -169,9 +169,9 @@ def peer_of(info: ServiceInfo, now_ms: int) -> Peer | None:
         node_id = (info.properties.get(b"node") or b"").decode()
     except UnicodeDecodeError:
         return None
-    sane = all(len(name) <= TEXT_MAX and name.isprintable() for name in (cluster_id, node_id))
+    valid = all(len(name) <= TEXT_MAX and name.isprintable() for name in (cluster_id, node_id))
     hosts = info.parsed_addresses()[:ADDRESSES_MAX]
-    if not (sane and node_id and info.port and hosts):
+    if not (valid and node_id and info.port and hosts):
         return None
     addresses = tuple(join_address(host, info.port) for host in hosts)
     return Peer(cluster_id, node_id, addresses, now_ms, "mdns")

@@ -48,7 +48,7 @@ class Multicast:
         self._joining: list[socket.socket] = []
         self._not_joined = ""
 
-    async def turn(self) -> str:
+    async def poll(self) -> str:
         """Open the socket if necessary and send one beacon on every network. Return an error message or ""."""
         try:
             opened = self._socket or await self._open()

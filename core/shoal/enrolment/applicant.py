@@ -22,8 +22,8 @@ from shoal.base.address import split_address
 from shoal.enrolment.join_tokens import TEXT_CHARS_MAX, TokenText, read_token
 from shoal.enrolment.messages import (
     ENROLMENT_VERSION,
-    NOT_NOW,
-    TURN_S,
+    EXCHANGE_TIMEOUT_S,
+    RETRYABLE,
     Denied,
     Enrolled,
     Join,
@@ -79,7 +79,7 @@ async def enrol(
     node_id: str | None = None,
     *,
     renew: bool = False,
-    timeout_s: float = TURN_S,
+    timeout_s: float = EXCHANGE_TIMEOUT_S,
 ) -> Subject:
     """Obtain this node's certificate, trying `addresses` in order, and store it in `directory`.
 
@@ -99,7 +99,7 @@ async def enrol(
                 ca_pem, certificate = await _ask(address, text, request)
             _check_given(certificate, ca_pem, request)
         except EnrolmentRefused as error:
-            refusal = refusal if error.reason == NOT_NOW else error
+            refusal = refusal if error.reason == RETRYABLE else error
             problems.append(f"{address}: {error}")
         except (OSError, ValueError, TimeoutError) as error:
             advice = await http_port_advice(address) if isinstance(error, ssl.SSLError | FrameError) else ""

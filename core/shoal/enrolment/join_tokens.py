@@ -50,7 +50,7 @@ class JoinToken(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     used_node_id: str = ""
     used_key_hash: str = ""
 
-    def lives(self, wall_us: int | None) -> bool:
+    def is_valid(self, wall_us: int | None) -> bool:
         """Return whether the token is still valid. `wall_us` is the current time, or None if the time is unknown."""
         return self.left_s > 0 and (
             wall_us is None or wall_us < self.created_us + self.lifetime_s * 1_000_000
@@ -157,14 +157,14 @@ class JoinTokens:
             tokens[:] = [
                 msgspec.structs.replace(token, left_s=token.left_s - seconds)
                 for token in tokens
-                if token.lives(wall_us)
+                if token.is_valid(wall_us)
             ]
 
     def find(self, secret: bytes, wall_us: int | None) -> JoinToken:
         """Return the unexpired token with this secret, comparing in constant time. Raises EnrolmentRefused."""
         digest, found = _digest(secret), None
         for token in self.tokens():
-            if hmac.compare_digest(token.sha256, digest) and token.lives(wall_us):
+            if hmac.compare_digest(token.sha256, digest) and token.is_valid(wall_us):
                 found = token
         if found is None:
             raise EnrolmentRefused(_UNKNOWN, reason="unknown-token")

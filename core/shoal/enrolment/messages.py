@@ -21,9 +21,9 @@ from shoal.peers.frames import ControlMessage, Decoder, FrameError, encode, pack
 
 ENROLMENT_VERSION: Final = 1
 MESSAGE_BYTES_MAX: Final = 16 * 1024
-TURN_S: Final = 10.0
+EXCHANGE_TIMEOUT_S: Final = 10.0
 """The timeout for the whole exchange."""
-NOT_NOW: Final = "unavailable"
+RETRYABLE: Final = "unavailable"
 """The `Denied.reason` which tells the applicant that it may retry."""
 _READ_BYTES: Final = 4096
 

@@ -15,8 +15,8 @@ from shoal.base.futures import cancel_and_wait
 from shoal.enrolment.join_tokens import JoinToken, JoinTokens
 from shoal.enrolment.messages import (
     ENROLMENT_VERSION,
-    NOT_NOW,
-    TURN_S,
+    EXCHANGE_TIMEOUT_S,
+    RETRYABLE,
     Denied,
     Enrolled,
     Join,
@@ -32,8 +32,8 @@ from shoal.security.certificates import CertificateError, request_key_hash, sign
 
 AGE_S: Final = 60
 """Every `AGE_S` seconds, this many seconds are deducted from the remaining lifetime of each join token."""
-AT_ONCE_MAX: Final = 8
-AT_ONCE_PER_HOST_MAX: Final = 2
+IN_FLIGHT_MAX: Final = 8
+IN_FLIGHT_PER_HOST_MAX: Final = 2
 FAILED_PER_HOST_MAX: Final = 5
 """After this many failures, a host is refused for the rest of the minute."""
 HOSTS_MAX: Final = 1024
@@ -62,7 +62,7 @@ class Enroller:
         clock: Clock,
         taken: Callable[[str, bytes], bool] = lambda _node_id, _key_hash: False,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
-        timeout_s: float = TURN_S,
+        timeout_s: float = EXCHANGE_TIMEOUT_S,
     ) -> None:
         self._directory = directory
         self._tokens = JoinTokens(directory)
@@ -117,8 +117,8 @@ class Enroller:
         return (
             known
             and self._failed[host] < FAILED_PER_HOST_MAX
-            and self._in_flight[host] < AT_ONCE_PER_HOST_MAX
-            and self._in_flight.total() < AT_ONCE_MAX
+            and self._in_flight[host] < IN_FLIGHT_PER_HOST_MAX
+            and self._in_flight.total() < IN_FLIGHT_MAX
         )
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> bool:
@@ -134,7 +134,7 @@ class Enroller:
             return False
         except ConfigError as error:
             _log.warning("enrolment is unavailable: %s", error)
-            send(writer, Denied(NOT_NOW, "this node cannot enrol others now; see its log"))
+            send(writer, Denied(RETRYABLE, "this node cannot enrol others now; see its log"))
             return False
         send(writer, Enrolled(certificate))
         _log.info(

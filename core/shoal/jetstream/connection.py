@@ -132,8 +132,8 @@ class Connection:
                     timeout_s = min(timeout_s * 2, 4.0)
                 if f'"{subject}"'.lower() in self._denial and self._denied_s >= began_s:
                     raise ConfigError("nats.credentials_file", self._denial) from None
-                if self.names.inbox.lower() in (unheard := self._denied_subscription or ""):
-                    raise ConfigError("nats.credentials_file", unheard) from None
+                if self.names.inbox.lower() in (denied := self._denied_subscription or ""):
+                    raise ConfigError("nats.credentials_file", denied) from None
                 if isinstance(error, errors.NoRespondersError) and self._lacks_jetstream():
                     problem = f"{self.client.server} runs without JetStream. Start it with --jetstream"
                     raise ConfigError("nats.servers", problem) from None

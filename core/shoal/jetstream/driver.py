@@ -331,11 +331,11 @@ class JetStreamDriver:
 
     def _on_heartbeat(self, message: Msg, now_ms: int) -> None:
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):  # another program published on this subject
-            self._log.heard(_heartbeats.decode(message.data), now_ms)
+            self._log.on_heartbeat(_heartbeats.decode(message.data), now_ms)
 
     async def _watch_stream(self) -> None:
         while self._running:
-            # `obstacle` reports these errors, and the next check may succeed.
+            # The node's health reports these errors, and the next check may succeed.
             with suppress(Unavailable, ConfigError):
                 if await self._watch.check(self._log.replay) > self._log.replay.sequence + 1:
                     self.stop()

@@ -140,7 +140,7 @@ class JetStreamLog:
         self._reads: list[_Read] = []
         self._heartbeat: Heartbeat | None = None
         self._released_term = 0
-        self._heard_ms = self._ticked_ms = self._heartbeat_ms = now_ms
+        self._leader_contact_ms = self._ticked_ms = self._heartbeat_ms = now_ms
         self._lease_ms = -math.inf
         self._claim_ms = self._after_silence(now_ms) if replay.sequence else now_ms
         self._must_fetch = True
@@ -171,7 +171,7 @@ class JetStreamLog:
         """
         return self.serves and self._write is None and now_ms < self._lease_ms
 
-    def heard(self, beat: Heartbeat, now_ms: int) -> None:
+    def on_heartbeat(self, beat: Heartbeat, now_ms: int) -> None:
         """Handle a heartbeat. The leader also receives its own."""
         if beat.term < self.replay.term:
             return
@@ -179,7 +179,7 @@ class JetStreamLog:
         self.known = max(self.known, beat.sequence)
         if self._is_current(beat):
             self.refusal = self.refusal if self.serves else None  # a refused claim no longer matters
-            self._heard_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
+            self._leader_contact_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
 
     def release(self, successor: str | None, done: Done, now_ms: int) -> None:
         """End the own term, so that `successor` or any other node can claim the next one without waiting."""
@@ -193,7 +193,7 @@ class JetStreamLog:
         """Stop leading for the rest of the term. A message in flight still gets its outcome."""
         self.serves = False
         self._supersede_queued()
-        self._answer(self._reads, -1)
+        self._complete_reads(self._reads, -1)
 
     def _supersede_queued(self) -> None:
         while self._queue:
@@ -212,14 +212,14 @@ class JetStreamLog:
             while reads and reads[0].deadline_ms <= now_ms:
                 self.actions.append(ReadIndex(reads.pop(0).done, -1))
         stalled = write is not None and now_ms - write.began_ms > STALLED_MS
-        if self.serves and (stalled or now_ms - self._heard_ms > CUT_OFF_MS):
+        if self.serves and (stalled or now_ms - self._leader_contact_ms > CUT_OFF_MS):
             self._step_down()
         if self.serves and now_ms >= self._heartbeat_ms:
             self._send_heartbeat(now_ms)
             if write is None and self.refusal is not None:  # find out when a full stream has space again
                 self._begin(_BARRIER, now_ms)
         silent = not self.serves and now_ms >= self._claim_ms
-        if not self.serves and now_ms - self._heard_ms > SILENCE_MS + SPREAD_MS:
+        if not self.serves and now_ms - self._leader_contact_ms > SILENCE_MS + SPREAD_MS:
             self._heartbeat = None
         if write is None and silent:
             self._begin(_Proposal(RecordKind.CLAIM, self.node_id.encode()), now_ms)
@@ -248,7 +248,7 @@ class JetStreamLog:
 
     def _continue(self, now_ms: int) -> None:
         if self._reads and self.has_lease(now_ms):
-            self._answer([read for read in self._reads if not read.confirmed], self.replay.index)
+            self._complete_reads([read for read in self._reads if not read.confirmed], self.replay.index)
             self._reads = [read for read in self._reads if read.confirmed]
         if self._write is None and self._queue:
             self._begin(self._queue.popleft(), now_ms)
@@ -304,7 +304,7 @@ class JetStreamLog:
 
     def _withdraw(self, write: _Write, error: Exception, now_ms: int) -> None:
         self._write = None
-        self._answer(write.reads, -1)
+        self._complete_reads(write.reads, -1)
         self._report(write.proposal, error)
         self._continue(now_ms)
 
@@ -340,7 +340,7 @@ class JetStreamLog:
         self._continue(now_ms)
 
     def _note_activity(self, record: Record, now_ms: int) -> None:
-        self._heard_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
+        self._leader_contact_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
         if record.kind == RecordKind.RELEASE:
             self._released_term = record.term
             if record.data in {b"", self.node_id.encode()}:
@@ -349,7 +349,7 @@ class JetStreamLog:
     def _stored(self, write: _Write, now_ms: int) -> None:
         record, replay = write.record, self.replay
         self._lease_ms = write.began_ms + LEASE_MS
-        self._answer(write.reads, replay.sequence - 1 - record.part)
+        self._complete_reads(write.reads, replay.sequence - 1 - record.part)
         if record.part + 1 < record.parts:
             self._begin(write.proposal, now_ms, write)
             return
@@ -364,7 +364,7 @@ class JetStreamLog:
     def _displaced(self, write: _Write | None, record: Record | None) -> None:
         """Handle a message that this node does not have in flight. `record` is None if the message is skipped."""
         if write is not None:
-            self._answer(write.reads, -1)
+            self._complete_reads(write.reads, -1)
             self._report(write.proposal, Superseded(self.replay.term))
         self._supersede_queued()
         if record is not None:
@@ -402,6 +402,6 @@ class JetStreamLog:
         if self.needs_barrier:
             self._begin(_BARRIER, now_ms)
 
-    def _answer(self, reads: list[_Read], index: int) -> None:
+    def _complete_reads(self, reads: list[_Read], index: int) -> None:
         self.actions.extend(ReadIndex(read.done, index) for read in reads)
         reads.clear()

@@ -13,7 +13,7 @@ from typing import Final
 
 from shoal.base.address import join_address
 from shoal.base.futures import cancel_and_wait
-from shoal.peers.link import FAREWELL_S, Link
+from shoal.peers.link import TLS_SHUTDOWN_S, Link
 from shoal.system.listening import take_address
 
 UNPROVEN_MAX: Final = 32
@@ -110,7 +110,7 @@ class Acceptor:
         try:
             async with asyncio.timeout(self._handshake_timeout_s):
                 await loop.connect_accepted_socket(
-                    lambda: link, connection, ssl=self._context(), ssl_shutdown_timeout=FAREWELL_S
+                    lambda: link, connection, ssl=self._context(), ssl_shutdown_timeout=TLS_SHUTDOWN_S
                 )
         except (OSError, TimeoutError) as error:
             self._unproven.pop(link, None)

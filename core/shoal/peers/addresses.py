@@ -69,7 +69,7 @@ def reachable_urls(url: str) -> list[str]:
     return [f"{scheme}://{each}" for each in reachable_addresses(host, port)]
 
 
-class Place(msgspec.Struct, frozen=True):
+class Advertised(msgspec.Struct, frozen=True):
     """The addresses that this node advertises: `addresses` to peers and `url` to clients."""
 
     addresses: tuple[str, ...]
@@ -81,15 +81,15 @@ class Place(msgspec.Struct, frozen=True):
         return all(is_loopback(split_address(address)[0]) for address in self.addresses)
 
 
-def own_place(
+def find_advertised(
     peer: tuple[str, int], url: str, *, advertise: str | None = None, advertise_peer: str | None = None
-) -> Place:
+) -> Advertised:
     """Return the addresses to advertise for a node that listens for peers at `peer` and for clients at `url`.
 
     `advertise_peer` overrides the address for peers, and `advertise` the address for clients.
     """
     addresses = reachable_addresses(*peer) if advertise_peer is None else (advertise_peer,)
-    return Place(addresses, advertised_url(url, advertise))
+    return Advertised(addresses, advertised_url(url, advertise))
 
 
 def advertised_url(url: str, advertise: str | None) -> str:

@@ -12,7 +12,7 @@ from typing import Final
 from shoal.base.address import split_address
 from shoal.base.backoff import backoff
 from shoal.base.clock import Clock
-from shoal.peers.link import FAREWELL_S, Link
+from shoal.peers.link import TLS_SHUTDOWN_S, Link
 
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 2.0
@@ -229,6 +229,6 @@ async def open_link(link: Link, context: ssl.SSLContext, timeout_s: float) -> Li
     async with asyncio.timeout(timeout_s):
         # No server name is sent, because it is not checked and would be visible on the wire.
         await loop.create_connection(
-            lambda: link, host, port, ssl=context, server_hostname="", ssl_shutdown_timeout=FAREWELL_S
+            lambda: link, host, port, ssl=context, server_hostname="", ssl_shutdown_timeout=TLS_SHUTDOWN_S
         )
     return link

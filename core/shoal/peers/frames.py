@@ -28,7 +28,7 @@ _HEAD: Final = Struct(">IB")
 _SIZE: Final = Struct("<I")  # the size prefix that python-lz4 puts before a block
 _LZ4_RATIO_MAX: Final = 255
 """The highest compression ratio that LZ4 can achieve. A block that declares more is refused, to save memory."""
-_PAYS: Final = 7 / 8
+_USEFUL_RATIO_MAX: Final = 7 / 8
 
 
 class FrameError(ValueError):
@@ -72,7 +72,7 @@ def encode(value: Any) -> bytes:
         return b"".join(_pieces(body, flags))
     if len(body) > COMPRESS_BYTES_MIN:
         block = lz4.block.compress(body)
-        if len(block) < len(body) * _PAYS:
+        if len(block) < len(body) * _USEFUL_RATIO_MAX:
             flags, body = flags | _LZ4, block
     return _HEAD.pack(1 + len(body), flags) + body
 

@@ -21,7 +21,7 @@ STARTS_MAX: Final = 32
 KNOWN_MAX: Final = 64
 """The maximum number of other nodes' addresses in a hello."""
 
-STRANGER: Final = "stranger"
+NOT_A_MEMBER: Final = "stranger"
 """Refusal reason: the node is not a member, or its data directory is not the one that it joined with."""
 OLD_KEY: Final = "old-key"
 """Refusal reason: the member's key has been replaced."""
@@ -87,7 +87,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     empty: bool
     feature_level: int
     known: tuple[str, ...] = ()
-    life: ProcessInstance = ProcessInstance()
+    process: ProcessInstance = ProcessInstance()
     archives: tuple[str, ...] = ()
 
 
@@ -157,12 +157,12 @@ def objection_to(hello: Hello, subject: Subject) -> Refusal | None:
     if (hello.cluster_id, hello.node_id) != (subject.cluster_id, subject.node_id):
         detail = f"the hello does not match the certificate, which is for {subject.node_id} of {subject.cluster_id}"
         return Refusal("not-as-certified", detail)
-    if not _sane(hello):
+    if not _is_valid(hello):
         return Refusal("malformed", "a field of the hello message is over its limit")
     return None
 
 
-def _sane(hello: Hello) -> bool:
+def _is_valid(hello: Hello) -> bool:
     texts = (hello.url, *hello.addresses, *hello.known, *hello.archives)
     return (
         0 < len(hello.incarnation) <= _INCARNATION_BYTES_MAX
@@ -171,10 +171,12 @@ def _sane(hello: Hello) -> bool:
         and len(hello.archives) <= ARCHIVES_MAX
         and all(len(text) <= _TEXT_MAX and text.isprintable() for text in texts)
         and 0 <= hello.feature_level < 2**31
-        and all(len(run) <= _RUN_BYTES_MAX for run in (hello.life.run, *dict(hello.life.starts).values()))
-        and len(hello.life.starts) <= STARTS_MAX
-        and 0 <= hello.life.boot < 2**63
-        and all(map(_are_digests, (hello.life.hardware.digests, hello.life.hardware.accepts)))
+        and all(
+            len(run) <= _RUN_BYTES_MAX for run in (hello.process.run, *dict(hello.process.starts).values())
+        )
+        and len(hello.process.starts) <= STARTS_MAX
+        and 0 <= hello.process.boot < 2**63
+        and all(map(_are_digests, (hello.process.hardware.digests, hello.process.hardware.accepts)))
     )
 
 

@@ -87,8 +87,10 @@ def load_peers(data_dir: Path) -> tuple[KnownPeer, ...]:
     except (OSError, ValueError, RecursionError) as error:
         _log.warning("%s cannot be read, so it is replaced by a new file: %s", path, error)
         return ()
-    sane = [peer for peer in file.peers if _is_usable(peer.node_id) and all(map(_is_address, peer.addresses))]
-    return tuple(sane[:PEERS_MAX])
+    valid = [
+        peer for peer in file.peers if _is_usable(peer.node_id) and all(map(_is_address, peer.addresses))
+    ]
+    return tuple(valid[:PEERS_MAX])
 
 
 def save_peers(data_dir: Path, peers: tuple[KnownPeer, ...]) -> None:

@@ -26,7 +26,7 @@ HELLO_TICKS: Final = 5
 ENROLMENT_TICKS: Final = 15
 SILENT_TICKS: Final = 5
 
-FAREWELL_S: Final = 1.0
+TLS_SHUTDOWN_S: Final = 1.0
 """The timeout for the TLS shutdown. With asyncio's default, a stopping node would wait 30 s."""
 
 

@@ -34,7 +34,7 @@ TICK_S: Final = 1.0
 HANDSHAKE_TIMEOUT_S: Final = 5.0
 PROBE_PAUSE_MS: Final = 1000
 PROBES_MAX: Final = 8
-LASTING_TICKS: Final = 3
+STABLE_TICKS: Final = 3
 _REMEMBERED_MAX: Final = 256
 
 Factory = Callable[[], asyncio.Protocol]
@@ -211,7 +211,7 @@ class PeerTransport:
             if link.ready
             and link.peer is not None
             and link.peer.hello.node_id == seen.hello.node_id
-            and link.peer.hello.life.run not in (b"", seen.hello.life.run)
+            and link.peer.hello.process.run not in (b"", seen.hello.process.run)
         ]
         return max(found, default=None)
 
@@ -226,7 +226,7 @@ class PeerTransport:
         dialler = self._diallers.get(node_id)
         return None if dialler is None else dialler.rtt_ms()
 
-    def vouches(self, node_id: str, certificate: bytes | None) -> bool:
+    def has_certificate(self, node_id: str, certificate: bytes | None) -> bool:
         """Return whether `certificate` (DER, already verified by TLS) names `node_id` and has a trusted key."""
         known = self._known.get(node_id)
         if known is None or certificate is None:
@@ -290,7 +290,7 @@ class PeerTransport:
 
     def link_check_hello(self, link: Link, peer: PeerSeen) -> Refusal | None:
         if peer.hello.node_id == self.identity.node_id:
-            if peer.hello.life.run == self._hello().life.run:
+            if peer.hello.process.run == self._hello().process.run:
                 link.end()  # this node has dialled its own address
                 return None
             self._duplicate(peer)
@@ -375,7 +375,7 @@ class PeerTransport:
             self._acceptor.tick()
             for link in list(self._links):
                 link.tick()
-                if link.dialled and link.ready and link.age_ticks == LASTING_TICKS:
+                if link.dialled and link.ready and link.age_ticks == STABLE_TICKS:
                     self._forget_logged(link)
             for dialler in self._diallers.values():
                 dialler.tick()

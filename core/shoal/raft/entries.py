@@ -49,7 +49,7 @@ class LogStart(msgspec.Struct):
 class LogView:
     """The log, which is synced locally up to `durable` and committed up to `commit`.
 
-    Entries up to `handed` have been given to the driver to apply.
+    Entries up to `delivered` have been given to the driver to apply.
     """
 
     def __init__(self, start: LogStart) -> None:
@@ -62,7 +62,7 @@ class LogView:
         self._configurations = list(start.configurations)
         self.durable = start.last_index
         self.commit = start.applied
-        self.handed = max(start.applied, start.last_index - len(self._entries))
+        self.delivered = max(start.applied, start.last_index - len(self._entries))
         self._to_disk = start.last_index
 
     # -- queries ---------------------------------------------------------------------------------
@@ -169,7 +169,7 @@ class LogView:
         kept = max(0, index - self.cached_from)
         self._bytes -= sum(len(entry.data) for entry in self._entries[kept:])
         del self._entries[kept:]
-        self.handed = min(self.handed, index - 1)
+        self.delivered = min(self.delivered, index - 1)
         self.last_index = index - 1
         while self._starts[-1] >= index:
             self._starts.pop()
@@ -196,29 +196,29 @@ class LogView:
                 self.durable = max(self.durable, entry.index)
                 return
 
-    def take_committed(self, everywhere: int) -> list[Entry]:
+    def take_committed(self, replicated: int) -> list[Entry]:
         """Return the next entries to apply: those that are committed, locally durable and not returned before.
 
-        `everywhere` is the index up to which all members store the log. The cache may evict entries up to that index.
+        `replicated` is the index up to which all members store the log. The cache may evict entries up to that index.
         """
         through = min(self.commit, self.durable)
-        if through <= self.handed:
+        if through <= self.delivered:
             return []
-        offset = self.handed + 1 - self.cached_from
-        entries = self._entries[offset : offset + through - self.handed]
-        self.handed = through
-        self._trim(everywhere)
+        offset = self.delivered + 1 - self.cached_from
+        entries = self._entries[offset : offset + through - self.delivered]
+        self.delivered = through
+        self._trim(replicated)
         return entries
 
-    def _trim(self, everywhere: int) -> None:
-        """Evict the cached entries up to index `everywhere`, and later entries too if the cache is too large.
+    def _trim(self, replicated: int) -> None:
+        """Evict the cached entries up to index `replicated`, and later entries too if the cache is too large.
 
         Only entries that are applied and durable are evicted.
         """
-        through = min(self.handed, self.durable, self._to_disk)
+        through = min(self.delivered, self.durable, self._to_disk)
         most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
         dropped, index = 0, self.cached_from
-        while index + dropped <= through and (index + dropped <= everywhere or self._bytes > most):
+        while index + dropped <= through and (index + dropped <= replicated or self._bytes > most):
             self._bytes -= len(self._entries[dropped].data)
             dropped += 1
         if dropped:

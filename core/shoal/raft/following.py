@@ -20,7 +20,7 @@ class Following:
         self.behind: str | None = None
         self.announced_commit = 0
         """The commit index that the leader announced. This node may not have all entries up to it."""
-        self.everywhere = 0
+        self.replicated = 0
         """The highest index that all members with a state machine have stored, according to the leader."""
 
     def on_append(self, sender: str, append: Append) -> None:
@@ -28,7 +28,7 @@ class Following:
         state, log = self._state, self._state.log
         self._accept_leader(sender, append.timeout_ms)
         self._read_round = append.read_round
-        self.everywhere = append.everywhere
+        self.replicated = append.replicated
         self.announced_commit = append.commit
         prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
         unknown = log.first_index - 1 - prev_index

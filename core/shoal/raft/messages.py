@@ -51,7 +51,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
     - `read_round` is the number of the leader's latest ReadIndex heartbeat round.
     - `timeout_ms` is the election timeout to use.
-    - `everywhere` is the highest index that all members with a state machine have stored.
+    - `replicated` is the highest index that all members with a state machine have stored.
     """
 
     term: int
@@ -61,7 +61,7 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     commit: int
     read_round: int
     timeout_ms: int
-    everywhere: int = 0
+    replicated: int = 0
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):

@@ -101,8 +101,8 @@ class RaftNode:
         leading = self._leading
         if leading is None or leading.target is not None or self.stateless:
             return False
-        # On a slow disk, an entry may be committed well before it is passed to the driver, which `handed` tracks.
-        return leading.has_committed and self._state.log.handed >= leading.began
+        # On a slow disk, an entry may be committed well before it is passed to the driver, which `delivered` tracks.
+        return leading.has_committed and self._state.log.delivered >= leading.began
 
     @property
     def abstains(self) -> bool:
@@ -124,9 +124,9 @@ class RaftNode:
         return self.rebuilding or self._state.roster.is_witness
 
     @property
-    def everywhere(self) -> int:
+    def replicated(self) -> int:
         """The highest index that all members with a state machine have stored, as far as this node knows."""
-        return self._following.everywhere if self._leading is None else self._leading.everywhere
+        return self._following.replicated if self._leading is None else self._leading.replicated
 
     @property
     def handing_over(self) -> bool:
@@ -435,7 +435,7 @@ class RaftNode:
         reads, self._reads.states = self._reads.states, []
         behind, self._following.behind = self._following.behind, None
         log = state.log
-        committed = log.take_committed(self.everywhere) if log.commit > log.handed else []
+        committed = log.take_committed(self.replicated) if log.commit > log.delivered else []
         ready = Ready(hard_state, entries, messages, after, committed, reads, fetch, behind)
         if ready.must_persist:
             self._unadvanced = ready

@@ -132,11 +132,11 @@ class Replication:
             state.log.commit,
             self.read_round,
             state.timeout_ms,
-            self.everywhere,
+            self.replicated,
         )
 
     @property
-    def everywhere(self) -> int:
+    def replicated(self) -> int:
         """The highest index that all members with a state machine have stored. A witness may drop entries up to it."""
         state, progress = self._state, self.progress
         own = state.own.node_id

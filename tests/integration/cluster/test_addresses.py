@@ -112,7 +112,7 @@ async def test_recovery_is_refused_while_an_unreachable_node_is_still_running(
     nowhere = f"127.0.0.1:{free_ports(1)[0]}"
     await cluster.stop("n2")
     monkeypatch.setattr(first.node.transport, "probe", lambda _: None)
-    monkeypatch.setattr(first.node.members, "where", lambda: {"n2": (nowhere,)})
+    monkeypatch.setattr(first.node.members, "addresses_to_dial", lambda: {"n2": (nowhere,)})
     await cluster.start("n2")
     await until(first.node.members.running)
     await until(lambda: first.node.members.margin < 0 and first.node._driver.leader is None)

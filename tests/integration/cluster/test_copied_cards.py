@@ -52,7 +52,7 @@ async def test_copies_of_a_card_report_each_other_until_they_are_renamed(
         await cluster.start(card, bootstrap_expect=2, seeds=addresses)
     for card, other in zip(("n1", "n2"), reversed(addresses), strict=True):
         server, node = cluster.up[card].http, cluster.up[card].node
-        await until(node._duplicates.conflict)
+        await until(node.monitor._duplicates.conflict)
         ready = await server.call("GET", "/readyz")
         message = ready.json["detail"]
         assert (ready.status, ready.code) == (503, "no-leader")
@@ -111,7 +111,7 @@ async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcess
         assert "shoal ca rename" in message
         await until(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # default argument
         await cluster.stop("copy")
-    assert first.node.members.where()["n3"][0] == original
+    assert first.node.members.addresses_to_dial()["n3"][0] == original
     assert third.node.obstacle() is None
     assert not third.node.stale_members.instance.forgot
     assert voters(first) == 3

@@ -51,7 +51,7 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
         await until(lambda: "a replaced key of n2" in caplog.text)
     assert known() == new.key_hash
     await until(lambda: "its key was replaced by a newer one" in str(node.obstacle()))
-    assert not node.watch.removed
+    assert not node.monitor.removed
     node.transport.reload(new)
     await until(lambda: leader.node.members.alive("n2"))
 

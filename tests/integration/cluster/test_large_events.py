@@ -34,6 +34,6 @@ async def test_an_event_larger_than_a_frame_does_not_stop_a_new_member_from_catc
         await first.change("join", address=cluster.peer_address("n2"))
         await until(lambda: voters(first) == 2)
         second = cluster.up["n2"]
-        await until(lambda: second.node.watch._applied() >= first.node.watch._applied())
+        await until(lambda: second.node.monitor._applied() >= first.node.monitor._applied())
         page = await second.http.call("GET", "/v1/streams/s?from=1&consistency=local")
         assert [event["data"] for event in page.json["events"]] == [2]

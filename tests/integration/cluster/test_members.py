@@ -63,11 +63,11 @@ async def test_a_member_refuses_to_start_in_single_mode(cluster: InProcessCluste
 async def test_a_node_that_lags_for_long_reports_a_possible_cause(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    watch = (await cluster.grow(1)).node.watch
+    monitor = (await cluster.grow(1)).node.monitor
     for lag_ms, explained in ((6_000, False), (61_000, True)):
         monkeypatch.setattr(ClusterMonitor, "lag_ms", lag_ms)
-        assert f"{lag_ms // 1000} s behind" in str(watch.obstacle())
-        assert ("an old copy of its card" in str(watch.obstacle())) is explained
+        assert f"{lag_ms // 1000} s behind" in str(monitor.obstacle())
+        assert ("an old copy of its card" in str(monitor.obstacle())) is explained
 
 
 async def test_an_empty_node_logs_what_it_waits_for(
@@ -119,7 +119,7 @@ async def test_a_removed_node_reports_its_removal_and_does_not_disrupt_the_clust
     leader = await cluster.grow()
     out = cluster.up["n3"]
     await leader.change("leave", node_id="n3")
-    await until(lambda: out.node.watch.removed)
+    await until(lambda: out.node.monitor.removed)
     view = await out.view()
     assert view["removed"]
     assert "move its data directory aside" in view["status"]
@@ -139,7 +139,7 @@ async def test_a_removed_leader_transfers_leadership_and_leaves(cluster: InProce
     assert (await first.http.append("s", 1)).status == 201
     await first.change("leave", node_id="n1")
     await until(lambda: cluster.up["n2"].node._driver.leader in {"n2", "n3"})
-    await until(lambda: first.node.watch.removed)
+    await until(lambda: first.node.monitor.removed)
     gone = cluster.up.pop("n1")
     leader = await cluster.leader()
     assert (await leader.http.append("s", 2)).status == 201
@@ -304,7 +304,7 @@ async def test_a_removed_node_refuses_writes_with_the_reason(
     leader = await cluster.grow()
     gone = cluster.up["n3"]
     await leader.change("leave", node_id="n3")
-    await until(lambda: gone.node.watch.removed)
+    await until(lambda: gone.node.monitor.removed)
     refused = await asyncio.wait_for(gone.http.append("s", 1), 2)
     assert (refused.status, refused.code, refused.json["outcome"]) == (503, "unavailable", "not-applied")
     assert "this node was removed from the cluster" in refused.json["detail"]

@@ -82,7 +82,7 @@ async def test_a_node_that_the_others_removed_cannot_be_recovered(
     await cluster.stop("n3")
     await leader.change("leave", node_id="n3")
     out = await cluster.start("n3")
-    await until(lambda: out.node.watch.removed)
+    await until(lambda: out.node.monitor.removed)
     assert out.node.members.find("n3") is not None
     await until(lambda: out.node.members.margin < 0)
     refused = await out.http.call("POST", "/v1/cluster/recover", {"node_id": "n3", "cluster_id": "reef"})

@@ -146,7 +146,7 @@ async def test_records_of_former_members_do_not_displace_those_of_members(cluste
         return msgspec.json.decode((card / MEMBER_STARTS_FILE).read_bytes(), type=StartsRecord)
 
     (card / MEMBER_STARTS_FILE).write_bytes(
-        msgspec.json.encode(msgspec.structs.replace(saved(), lives=former))
+        msgspec.json.encode(msgspec.structs.replace(saved(), processes=former))
     )
     await cluster.start("n2")
-    await until(lambda: {"n1", "n3"} <= {known.node_id for known in saved().lives[: len(former)]})
+    await until(lambda: {"n1", "n3"} <= {known.node_id for known in saved().processes[: len(former)]})

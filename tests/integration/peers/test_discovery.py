@@ -355,7 +355,7 @@ async def test_a_failing_method_does_not_stop_the_others(caplog: pytest.LogCaptu
 
         name = "broken"
 
-        async def turn(self) -> str:
+        async def poll(self) -> str:
             raise ZeroDivisionError
 
         async def close(self) -> None:
@@ -442,7 +442,7 @@ async def test_an_interface_that_cannot_join_the_group_is_logged_once(
     multicast = Multicast(config, lambda: None, lambda *_: None, loopback)
     monkeypatch.setattr(multicast, "_join_with", lambda *_: False)
     for _ in range(3):
-        assert await multicast.turn() == ""
+        assert await multicast.poll() == ""
     await multicast.close()
     (record,) = caplog.records
     assert record.getMessage().startswith("nodes on lo cannot be discovered by multicast")
@@ -457,7 +457,7 @@ from shoal.config import DiscoveryConfig
 async def main():
     heard = []
     one = Multicast(DiscoveryConfig(), lambda: b"beacon", lambda data, _: heard.append(data), socket.if_nameindex)
-    assert await one.turn() == ""
+    assert await one.poll() == ""
     asked = open("/proc/net/igmp").read().count("0100FFEF")  # 239.255.0.1
     async with asyncio.timeout(10):
         while len(heard) < len(socket.if_nameindex()):

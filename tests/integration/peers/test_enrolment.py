@@ -13,7 +13,16 @@ import pytest
 from shoal.enrolment import signer as enroller_module
 from shoal.enrolment.applicant import enrol, enrol_at_first_start
 from shoal.enrolment.join_tokens import JoinTokens, TokenText, read_token, write_token
-from shoal.enrolment.messages import MESSAGE_BYTES_MAX, TURN_S, Denied, Enrolled, Join, Offer, receive, send
+from shoal.enrolment.messages import (
+    EXCHANGE_TIMEOUT_S,
+    MESSAGE_BYTES_MAX,
+    Denied,
+    Enrolled,
+    Join,
+    Offer,
+    receive,
+    send,
+)
 from shoal.enrolment.signer import AGE_S
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
 from shoal.peers.frames import ControlMessage, encode, pack
@@ -148,7 +157,7 @@ async def test_a_token_expires_by_uptime_if_the_clock_is_not_trusted(
     issuer.clock.set_wall(0, "unknown")
     token = await token_of(issuer, lifetime_s=5 * AGE_S, created_us=0)
     for _ in range(5):
-        assert (await asyncio.to_thread(JoinTokens(issuer.directory).tokens))[0].lives(None)
+        assert (await asyncio.to_thread(JoinTokens(issuer.directory).tokens))[0].is_valid(None)
         await advance_a_minute(issuer)
     assert (await refusal(issuer, token, tmp_path / "new")).reason == "unknown-token"
 
@@ -255,7 +264,7 @@ async def test_a_bad_frame_closes_the_connection_without_a_response(
     asker = await Asker.call(issuer.address, joining_context())
     await receive(asker.reader, Offer)
     asker.writer.write(frame)
-    async with asyncio.timeout(TURN_S / 2):  # The server must close well before its timeout.
+    async with asyncio.timeout(EXCHANGE_TIMEOUT_S / 2):  # The server must close well before its timeout.
         assert await asker.rest() == b""
     await until(lambda: not issuer.enroller._serving)
 

@@ -34,7 +34,7 @@ async def opened(*nodes: MdnsNode) -> AsyncIterator[None]:
     try:
         async with asyncio.timeout(20):
             try:
-                await asyncio.gather(*(node.mdns.turn() for node in nodes))
+                await asyncio.gather(*(node.mdns.poll() for node in nodes))
             except OSError as error:
                 pytest.skip(f"no mDNS on loopback here: {error}")
             yield
@@ -49,7 +49,7 @@ async def test_nodes_find_each_other_and_a_listener_finds_both() -> None:
         assert await two.found.get() == Peer("reef", "one", ("127.0.0.1:4590",), 0, "mdns")
         assert {(await listener.found.get()).node_id, (await listener.found.get()).node_id} == {"one", "two"}
         one.own = Beacon("pond", "one", ("127.0.0.1:4590",), 1, 7)
-        await one.mdns.turn()
+        await one.mdns.poll()
         assert (await two.found.get()).cluster_id == "pond"
         await one.mdns.close()
         while two.mdns.peers():  # noqa: ASYNC110 - a goodbye packet has no callback
@@ -60,13 +60,13 @@ async def test_mdns_reopens_when_networks_change_and_reports_having_none() -> No
     node = MdnsNode(None)
     async with opened(node):
         before = node.mdns._zeroconf
-        await node.mdns.turn()
+        await node.mdns.poll()
         assert node.mdns._zeroconf is before
         node.mdns.hosts = list
-        assert await node.mdns.turn() == "there is no network interface"
+        assert await node.mdns.poll() == "there is no network interface"
         assert node.mdns._zeroconf is None
         node.mdns.hosts = lambda: ["127.0.0.1"]
-        assert await node.mdns.turn() == ""
+        assert await node.mdns.poll() == ""
 
 
 def test_zeroconf_is_not_loaded_when_mdns_is_off() -> None:

@@ -268,7 +268,7 @@ async def test_a_node_distinguishes_its_clone_from_itself(cluster: PeerNetwork) 
     duplicates: list[PeerSeen] = []
     one = await cluster.node("one", duplicate=duplicates.append)
     clone = await cluster.node("one", one.identity)
-    clone.hello_message = structs.replace(one.hello_message, life=ProcessInstance(b"of the clone"))
+    clone.hello_message = structs.replace(one.hello_message, process=ProcessInstance(b"of the clone"))
     one.transport.probe([one.address, clone.address])
     await until(lambda: duplicates)
     await until(lambda: not one.transport._probing)

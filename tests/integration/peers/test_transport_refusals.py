@@ -484,6 +484,6 @@ async def test_a_caller_that_keeps_its_side_open_does_not_block_shutdown(
     (link,) = two.transport._links
     link._transport.close()
     link._transport.close()
-    await asyncio.wait_for(two.transport.close(), link_module.FAREWELL_S + 5)
+    await asyncio.wait_for(two.transport.close(), link_module.TLS_SHUTDOWN_S + 5)
     caller.writer.transport.abort()
     await asyncio.sleep(0)

@@ -321,7 +321,7 @@ class TestRestart:
         assert machine.ready()[0] == ("b", AskGrant(MEMBERS))
 
     def test_the_promise_of_an_earlier_incarnation_is_void(self) -> None:
-        machine = Bootstrap(candidate("b", life=2), 3, Promise(MEMBERS, begun=True))
+        machine = Bootstrap(candidate("b", run=2), 3, Promise(MEMBERS, begun=True))
         assert (machine.begun, machine.deadline_ms) == (None, None)
         assert "1 of 3 nodes are known: b" in machine.status()
 

@@ -76,11 +76,11 @@ def test_known_processes_survive_a_restart(tmp_path: Path) -> None:
     processes = known(5, b"a")
     assert not processes.remember(seen(5, b"a")), "the process is already known"
     assert not processes.remember(seen(0, b"")), "an earlier release sends no start number"
-    save_record(tmp_path, StartsRecord(forgot=True, lives=processes.all()))
+    save_record(tmp_path, StartsRecord(forgot=True, processes=processes.all()))
     record = load_record(tmp_path)
-    assert record == StartsRecord(forgot=True, lives=(KnownProcess("n1", b"one", b"a", 5),))
+    assert record == StartsRecord(forgot=True, processes=(KnownProcess("n1", b"one", b"a", 5),))
     again = MemberProcesses()
-    again.restore(record.lives)
+    again.restore(record.processes)
     assert again.objection(seen(5, b"b")) is not None
 
 

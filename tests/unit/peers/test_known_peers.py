@@ -142,28 +142,28 @@ class TestK8s:
     async def test_each_ipv4_and_ipv6_pod_address_is_listed_once(self) -> None:
         k8s = self.resolving([["10.0.0.1", "10.0.0.2", "10.0.0.1", "fd00::1"]])
         assert k8s.addresses() == []
-        assert await k8s.turn() == ""
+        assert await k8s.poll() == ""
         assert k8s.addresses() == ["10.0.0.1:4590", "10.0.0.2:4590", "[fd00::1]:4590"]
 
     async def test_addresses_are_kept_for_a_while_when_dns_fails(self) -> None:
         k8s = self.resolving([["10.0.0.1"], OSError("no such name"), UnicodeError("too long"), ["10.0.0.9"]])
-        await k8s.turn()
+        await k8s.poll()
         self.clock.advance(350)
-        assert "no address of shoal.default.svc: no such name" in await k8s.turn()
+        assert "no address of shoal.default.svc: no such name" in await k8s.poll()
         assert k8s.addresses() == ["10.0.0.1:4590"]
         self.clock.advance(1)
-        assert "too long" in await k8s.turn()
+        assert "too long" in await k8s.poll()
         assert k8s.addresses() == []
-        assert await k8s.turn() == ""
+        assert await k8s.poll() == ""
         assert k8s.addresses() == ["10.0.0.9:4590"]
 
     async def test_the_number_of_addresses_from_dns_is_bounded(self) -> None:
         k8s = self.resolving([[f"10.0.{number // 250}.{number % 250}" for number in range(5000)]])
-        await k8s.turn()
+        await k8s.poll()
         assert len(k8s.addresses()) == PODS_MAX
 
     async def test_the_system_resolver_is_used_by_default(self, caplog: pytest.LogCaptureFixture) -> None:
         caplog.set_level(logging.WARNING)
         k8s = K8s("localhost", 4590, FakeClock(), 350)
-        assert await k8s.turn() == ""
+        assert await k8s.poll() == ""
         assert "127.0.0.1:4590" in k8s.addresses()

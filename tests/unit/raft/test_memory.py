@@ -84,12 +84,12 @@ def test_a_witness_learns_the_index_that_all_full_members_hold() -> None:
     cluster.cut("W")
     index = cluster.propose("A")
     cluster.deliver()
-    assert cluster["A"].everywhere == index
+    assert cluster["A"].replicated == index
     cluster.cut("B")
     cluster.propose("A")
     cluster.deliver()
-    assert cluster["A"].everywhere == index
+    assert cluster["A"].replicated == index
     cluster.heal()
     cluster.due("A")
     cluster.deliver(Append, to="W")
-    assert cluster["W"].everywhere == index
+    assert cluster["W"].replicated == index
