@@ -84,7 +84,7 @@ def wait_for_all_nodes(
     # Without a list of members, a node that is cut off looks the same as one that was thrown away.
     note(f"every node that is connected to NATS {what}")
     if not made:
-        note("a node that is cut off from NATS accepts it for local reads until it reconnects or is stopped")
+        note("a node that is cut off from NATS accepts it for local reads for up to five minutes")
     return True
 
 
