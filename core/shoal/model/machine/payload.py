@@ -14,14 +14,10 @@ from typing import Any
 from shoal.base.ids import EventIds, pack
 from shoal.errors import BodyTooLarge, InvalidRequest
 from shoal.model.encoding.cbor import decode_cbor
-from shoal.model.encoding.content_digest import content_digest
 from shoal.model.encoding.names import (
-    SYSTEM_PREFIX,
     check_event_id,
     check_event_type,
-    check_stream_id,
     check_tags,
-    check_writable_stream_id,
     is_ascii_name,
 )
 from shoal.model.encoding.strict_json import check_json
@@ -31,31 +27,10 @@ from shoal.model.encoding.values import (
     encode_metadata,
     encode_value,
     escape_key,
-    exact_value,
 )
 from shoal.model.machine.commands import ProposedEvent, TimedEvent
 from shoal.model.time.timestamps import occurred
 from shoal.types import CBOR, JSON, Limits, NewEvent, NewEventLike
-
-__all__ = [
-    "SYSTEM_PREFIX",
-    "check_event_id",
-    "check_event_type",
-    "check_json",
-    "check_media_type",
-    "check_stream_id",
-    "check_tags",
-    "check_writable_stream_id",
-    "content_digest",
-    "decode_cbor",
-    "encode_metadata",
-    "encode_value",
-    "exact_value",
-    "prepare",
-    "prepare_all",
-    "propose",
-    "refuse_repeated_ids",
-]
 
 _RESTRICTED_NAME = r"[A-Za-z0-9!#$&^_.+-]{1,127}"
 _QUOTED = r'"[^"\\\x00-\x1f\x7f-\U0010ffff]*"'
