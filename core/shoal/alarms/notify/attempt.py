@@ -66,24 +66,30 @@ class Attempt:
         If the caller is cancelled, the exchange times out at its next network operation. Should it succeed anyway, its
         result is passed to `discard`.
         """
-        future: Future[T] = Future()
+        future: Future[T | Exception] = Future()
         future.set_running_or_notify_cancel()
 
         def run() -> None:
             try:
                 future.set_result(exchange())
             except Exception as error:  # noqa: BLE001 - raised in the caller
-                future.set_exception(error)
+                future.set_result(error)
+
+        def discard_unused(done: Future[T | Exception]) -> None:
+            if discard is not None and not isinstance(result := done.result(), Exception):
+                discard(result)
 
         # In a shared thread pool, an unresponsive server or name server would delay unrelated work and process exit.
         threading.Thread(target=run, name="shoal-outbound", daemon=True).start()
         try:
-            return await asyncio.wrap_future(future)
+            outcome = await asyncio.wrap_future(future)
         except asyncio.CancelledError:
             self._end_s = 0.0  # otherwise a cancelled mail could arrive minutes later
-            if discard is not None:
-                future.add_done_callback(lambda done: done.exception() or discard(done.result()))
+            future.add_done_callback(discard_unused)
             raise
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
 
     def left_s(self) -> float:
         """Return the seconds until the deadline. Raises TimeoutError if the deadline has passed."""
