@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import queue
 import threading
 from collections.abc import Callable
@@ -18,6 +19,8 @@ from shoal.system.own_threads import work_for
 T = TypeVar("T")
 Job = Callable[[], Any]
 Done = Callable[[Any], None]
+
+_log = logging.getLogger("shoal.node")
 
 
 class Submits(Protocol):
@@ -51,7 +54,7 @@ class ThreadWorker:
         self._queue: queue.SimpleQueue[tuple[Job, Done | None] | None] = queue.SimpleQueue()
 
     def submit(self, job: Job, done: Done | None = None) -> None:
-        """Queue a job. A job without `done` must not raise, because nothing would receive the exception."""
+        """Queue a job. If a job without `done` raises an exception, the exception is logged."""
         self._queue.put((job, done))
         if len(self._threads) < self._limit and self._queue.qsize() > self._idle:
             thread = threading.Thread(target=self._work, name=self._name, daemon=True)
@@ -73,6 +76,8 @@ class ThreadWorker:
                 result = error
             if done is not None:
                 self._call_back(done, result)
+            elif isinstance(result, BaseException):
+                _log.error("a background job on the thread %s failed", self._name, exc_info=result)
             del item, job, done, result
 
     def _call_back(self, done: Done, result: Any) -> None:

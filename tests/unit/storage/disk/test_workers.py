@@ -69,3 +69,10 @@ async def test_the_result_of_a_cancelled_job_is_discarded():
     assert await run_job(worker, lambda: 1) == 1
     assert errors == []
     await asyncio.to_thread(worker.close)
+
+
+async def test_an_exception_without_a_callback_is_logged(caplog):
+    worker = ThreadWorker("test", asyncio.get_running_loop())
+    worker.submit(lambda: 1 // 0)
+    await asyncio.to_thread(worker.close)
+    assert "ZeroDivisionError" in caplog.text
