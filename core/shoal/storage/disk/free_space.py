@@ -144,6 +144,9 @@ class Reserve:
             return self._hold()
 
     def _hold(self) -> bool:
+        # The file is too short after a power cut during its allocation, and after its size setting was raised.
+        if self.held and self._files.size(self._directory / NAME) < self._size:
+            self._files.unlink(self._directory / NAME)
         if self._size == 0 or self.held:
             return self.held
         if self.free_bytes < self._size + self.floor_bytes:

@@ -88,3 +88,10 @@ def test_an_exceeded_quota_is_detected_from_the_errno_of_the_sqlite_connection()
     error.extendedresult = apsw.SQLITE_IOERR_WRITE
     assert is_disk_full(error, [Connection(0), Connection(errno.EDQUOT)])
     assert not is_disk_full(error, [Connection(errno.EIO)])
+
+
+@pytest.mark.parametrize("size", [0, SIZE // 2])
+def test_a_short_file_from_a_power_cut_or_an_earlier_setting_gets_its_full_size(tmp_path, size):
+    (tmp_path / "reserve").write_bytes(bytes(size))
+    assert Reserve(FailingFiles(), tmp_path, SIZE).hold()
+    assert (tmp_path / "reserve").stat().st_size == SIZE
