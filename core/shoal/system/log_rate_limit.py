@@ -27,6 +27,7 @@ _NUMBERS: Final = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
 @dataclass(slots=True)
 class _Repeats(Generic[T]):
     times: int = 0
+    pause_s: float = PAUSE_S_MIN
     suppressed: int = 0
     last: T | None = None
     last_s: float = 0.0
@@ -64,7 +65,8 @@ class LogRateLimiter(Generic[T]):
             return None
         repeats.times += 1
         if repeats.times >= FREE:
-            repeats.until_s = now_s + min(PAUSE_S_MIN * 2 ** (repeats.times - FREE), PAUSE_S_MAX)
+            repeats.until_s = now_s + repeats.pause_s
+            repeats.pause_s = min(2 * repeats.pause_s, PAUSE_S_MAX)
         suppressed, repeats.suppressed, repeats.last = repeats.suppressed, 0, None
         return suppressed
 

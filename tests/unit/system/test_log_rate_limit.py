@@ -105,3 +105,12 @@ def test_the_handler_prints_the_last_suppressed_line(monkeypatch: pytest.MonkeyP
         handler.close()
     os.close(writing)
     assert printed == ["line 0\n", "line 1\n", "line 2\n", "line 7 (4 more like this were left out)\n"]
+
+
+def test_a_line_that_repeats_for_years_is_still_printed_daily(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_rate_limit, "QUIET_S", 2 * log_rate_limit.PAUSE_S_MAX)
+    log = Log()
+    for _ in range(1_100):
+        log.now_s += log_rate_limit.PAUSE_S_MAX
+        log.emit("down")
+    assert len(log.printed) == 1_100
