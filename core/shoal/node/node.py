@@ -86,7 +86,7 @@ class Node:
         self._threads = Threads(config, dependencies)
         self.helper = self._threads.helper
         self._summaries_db = SummariesDb(
-            config.data_dir / "summaries",
+            self._places.summaries,
             dependencies.files,
             dependencies.clock,
             spare_bytes=2 * (config.storage.reserve_bytes + config.storage.segment_bytes),

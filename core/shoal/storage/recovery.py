@@ -209,6 +209,7 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, places: Places) -> 
     # Keep one damaged cache at most. The parents of other directories may hold another node's files.
     for earlier in sorted(places.data_dir.glob("quarantine-[0-9]*")):
         _remove_tree(files, earlier)
+    _remove_summaries(files, places)
     # The journal goes last. If this is interrupted, the next start rebuilds the rest from it or sets it aside too.
     for directory in (*places.other_directories, places.root, places.data_dir / "journal"):
         _quarantine(files, directory)
@@ -406,8 +407,16 @@ def _set_aside(files: Files, places: Places, generation: str) -> None:
 
 
 def _quarantine_all(files: Files, places: Places, generation: str) -> None:
+    _remove_summaries(files, places)
     for directory in (*places.others(generation), places.directory(generation)):
         _quarantine(files, directory)
+
+
+def _remove_summaries(files: Files, places: Places) -> None:
+    """Remove the summaries of series durably, because they may hold wrong values from unusable databases."""
+    if places.summaries.is_dir():
+        empty(files, places.summaries)
+        files.sync_dir(places.summaries)
 
 
 def _quarantine(files: Files, directory: Path) -> None:

@@ -43,6 +43,11 @@ class Places(msgspec.Struct, frozen=True):
         """The directory that contains all generations. A generation is one complete set of database files."""
         return self.data_dir / "db"
 
+    @property
+    def summaries(self) -> Path:
+        """The directory that holds the summaries of series."""
+        return self.data_dir / "summaries"
+
     def directory(self, generation: str) -> Path:
         """Return the directory of the database set `generation`.
 
