@@ -8,36 +8,67 @@ from __future__ import annotations
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from heapq import nlargest
 from itertools import accumulate
 from typing import Final, NamedTuple
 
 import apsw
 
 from shoal.model.reads.latest import LatestStream, StreamSearch, latest_fields
-from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
-from shoal.model.time.timestamps import happened
-from shoal.storage.queries.filters import VISIBLE, glob, glob_literal, happened_at, scalar, visible_arguments
+from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
+from shoal.model.time.timestamps import Span, happened
+from shoal.storage.queries.filters import (
+    VISIBLE,
+    glob,
+    glob_literal,
+    happened_at,
+    scalar,
+    version_after,
+    visible_arguments,
+)
 from shoal.storage.tables import time_index
 from shoal.store.common.ports import ScanView
-from shoal.types import decode_payload, timestamp
+from shoal.types import MAX_VERSION, decode_payload, timestamp
 
 RECENT_EVENTS: Final = 16
-LATE_EVENTS: Final = 2_048
-"""How many of a stream's last events are searched for newer ones, if the stream ends with a late batch."""
+SEARCHED_EVENTS: Final = 100_000
+"""How many late events one query searches for newer ones. The streams that need a search share this limit."""
+MIN_SEARCHED_EVENTS: Final = 2_048
+"""The smallest share of `SEARCHED_EVENTS` that a stream gets."""
 RECENT_BYTES: Final = 64 * 1024
 """How much data is decoded for each stream."""
 
 
 class _Event(NamedTuple):
-    """An event without its data. `recorded_us` is the time of its append. Events are ordered by `clock_us`."""
+    """An event without its data. Events are ordered by `clock_us`."""
 
     clock_us: int
     position: int
-    recorded_us: int
     type: str
     content_type: str | None
     size: int
+
+
+class _Cursor(NamedTuple):
+    """The event at which a backward search of a stream continues. `recorded_us` is the time of its append."""
+
+    version: int
+    position: int
+    recorded_us: int
+
+
+class _Window(NamedTuple):
+    """The newest `events` among consecutive versions of a stream. `earlier` is the event before those versions.
+
+    `version` is the stream's version. `first_us` and `first_position` describe its first readable event.
+    """
+
+    version: int
+    first_us: int
+    first_position: int
+    events: list[_Event]
+    earlier: _Cursor | None
 
 
 def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch, count: int) -> list[str]:
@@ -80,23 +111,17 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
     tails: dict[str, list[Row]] = defaultdict(list)
     for row in view.tail:
         tails[row[STREAM_ID]].append(row)
-    stored = _stored(connection, view, names, RECENT_EVENTS)
-    # An event happens before it is appended. Earlier appends can therefore hold a newer event only after a late batch.
-    late = [
-        name
-        for name, (_, _, events) in stored.items()
-        if len(events) == RECENT_EVENTS and min(each.recorded_us for each in events) > max(events).clock_us
-    ]
-    stored |= _stored(connection, view, late, LATE_EVENTS)
+    newest = {name: nlargest(RECENT_EVENTS, map(_of_row, tails[name])) for name in names}
+    stored = _windows(connection, view, dict.fromkeys(names, MAX_VERSION), RECENT_EVENTS)
+    sampled = _search(connection, view, stored, newest)
     heads: dict[str, tuple[int, int, int]] = {}
     decoded: dict[str, list[_Event]] = {}
     payloads: dict[int, bytes] = {}
     for name in names:
-        rows = tails[name]
-        if name not in stored and not rows:
+        rows, events, window = tails[name], newest[name], stored.get(name)
+        if not events:
             continue
-        version, first_us, events = stored.get(name) or (0, happened(rows[0]), [])
-        events = sorted([*events, *map(_of_row, rows[-LATE_EVENTS:])], reverse=True)[:RECENT_EVENTS]
+        version, first_us = (0, happened(rows[0])) if window is None else (window.version, window.first_us)
         heads[name] = (
             rows[-1][VERSION] if rows else version,
             events[0].clock_us,
@@ -104,7 +129,7 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
         )
         small = [each for each in events if each.size <= RECENT_BYTES]
         decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
-        payloads |= {row[POSITION]: row[DATA] for row in rows[-LATE_EVENTS:]}
+        payloads |= {row[POSITION]: row[DATA] for row in rows}
     payloads |= _payloads(connection, [each.position for events in decoded.values() for each in events])
     found = []
     for name, (version, last_us, first_us) in heads.items():
@@ -112,41 +137,84 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
             (each.clock_us, each.type, decode_payload(payloads[each.position], each.content_type))
             for each in decoded[name]
         )
-        found.append(LatestStream(name, version, timestamp(last_us), last_us, first_us, fields))
+        found.append(
+            LatestStream(name, version, timestamp(last_us), last_us, first_us, fields, name in sampled)
+        )
     return found
 
 
-def _of_row(row: Row) -> _Event:
-    return _Event(
-        happened(row), row[POSITION], row[CLOCK_US], row[EVENT_TYPE], row[CONTENT_TYPE], len(row[DATA])
+def _search(
+    connection: apsw.Connection, view: ScanView, windows: dict[str, _Window], newest: dict[str, list[_Event]]
+) -> set[str]:
+    """Search the streams backwards from `windows`, and merge their newest events into `newest`.
+
+    Returns the streams whose search reached its limit.
+    """
+    searched = size = RECENT_EVENTS
+    while True:
+        pending: dict[str, int] = {}
+        for name, window in windows.items():
+            newest[name] = nlargest(RECENT_EVENTS, [*newest[name], *window.events])
+            if (version := _next_version(connection, name, window, newest[name][-1].clock_us)) is not None:
+                pending[name] = version
+        if not pending or searched >= max(MIN_SEARCHED_EVENTS, SEARCHED_EVENTS // len(pending)):
+            return {*pending}
+        size = min(8 * size, time_index.BLOCK)
+        searched += size
+        windows = _windows(connection, view, pending, size)
+
+
+def _next_version(connection: apsw.Connection, name: str, window: _Window, after_us: int) -> int | None:
+    """Return the last version before `window` that may have happened after `after_us`, or None if there is none."""
+    earlier = window.earlier
+    # An event happens before it is appended, so the search of a stream without late events ends here.
+    if earlier is None or earlier.recorded_us <= after_us:
+        return None
+    ranges = time_index.candidate_ranges(
+        connection, Span(after_us + 1), window.first_position, earlier.position, backward=True
     )
+    if (last := next(ranges, None)) is None:
+        return None
+    if last.high == earlier.position:
+        return earlier.version
+    return (version_after(connection, name, last.high) or 0) - 1
 
 
-def _stored(
-    connection: apsw.Connection, view: ScanView, names: Sequence[str], among: int
-) -> dict[str, tuple[int, int, list[_Event]]]:
-    """Map each stream to its version, the time of its first event, and the newest of its last `among` events."""
+def _of_row(row: Row) -> _Event:
+    return _Event(happened(row), row[POSITION], row[EVENT_TYPE], row[CONTENT_TYPE], len(row[DATA]))
+
+
+def _windows(
+    connection: apsw.Connection, view: ScanView, ends: Mapping[str, int], size: int
+) -> dict[str, _Window]:
+    """Read `size` stored events of each stream, up to its version in `ends`. Streams without any are left out."""
     time = happened_at(connection)
-    readable = "FROM event e WHERE e.stream = s.id AND e.version >= s.first AND e.position <= :base"
-    first_time = f"SELECT {time} {readable} ORDER BY e.version LIMIT 1"
+    readable = (
+        "FROM event e WHERE e.stream = s.id AND e.version BETWEEN s.first AND s.last AND e.position <= :base"
+    )
+    backwards = f"{readable} ORDER BY e.version DESC"
+    first = f"SELECT json_array({time}, e.position) {readable} ORDER BY e.version LIMIT 1"
+    earlier = (
+        f"SELECT json_array(e.version, e.position, {time_index.CLOCK_US}) {backwards} LIMIT 1 OFFSET :size"
+    )
     sql = f"""
-        SELECT json_group_array(json_array(s.name, s.version, ({first_time}), json((
+        SELECT json_group_array(json_array(s.name, s.version, json(({first})), json(({earlier})), json((
             SELECT json_group_array(json_array(
-                {time}, e.position, {time_index.CLOCK_US}, t.name, e.content_type, length(e.data)
+                {time}, e.position, t.name, e.content_type, length(e.data)
             )) FROM event e JOIN type t ON t.id = e.type WHERE e.position IN (
-                SELECT position FROM (SELECT e.position, {time} AS time {readable} ORDER BY e.version DESC LIMIT :among)
+                SELECT position FROM (SELECT e.position, {time} AS time {backwards} LIMIT :size)
                 ORDER BY time DESC, position DESC LIMIT {RECENT_EVENTS}
             )
         )))) FROM (
-            SELECT s.id, name, version, max(visible_from, j.value) AS first
-            FROM json_each(:hidden) j CROSS JOIN stream s ON name = j.key WHERE NOT tombstoned
+            SELECT s.id, name, version, max(visible_from, j.value ->> 0) AS first, j.value ->> 1 AS last
+            FROM json_each(:versions) j CROSS JOIN stream s ON name = j.key WHERE NOT tombstoned
         ) s
     """  # noqa: S608 - constants
-    hidden = json.dumps({name: view.hidden.get(name, 0) for name in names})
-    rows = json.loads(scalar(connection, sql, hidden=hidden, base=view.base, among=among))
+    versions = json.dumps({name: (view.hidden.get(name, 0), end) for name, end in ends.items()})
+    rows = json.loads(scalar(connection, sql, versions=versions, base=view.base, size=size))
     return {
-        name: (version, first_us, [*map(_Event._make, events)])
-        for name, version, first_us, events in rows
+        name: _Window(version, start[0], start[1], [*map(_Event._make, events)], before and _Cursor(*before))
+        for name, version, start, before, events in rows
         if events
     }
 
