@@ -7,7 +7,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from random import Random
@@ -75,7 +75,7 @@ class Node:
         self._started_at = time.monotonic()
         self._readers: dict[str, StoreReaders] = {}
         self._closed = False
-        self._locks: list[Lock] = []
+        self._locks = ExitStack()
         self._opened: Opened | None = None
         self._loop = asyncio.get_running_loop()
         self._verifying = asyncio.Lock()
@@ -186,8 +186,8 @@ class Node:
 
     def _take_locks(self) -> None:
         """Lock the data directory, and the directories outside it that are configured for single stores."""
-        for directory in (self.config.data_dir, *(other.parent for other in self._places.other_directories)):
-            self._locks.append(Lock(directory, self.dependencies.files))
+        for directory in self._places.data_dirs:
+            self._locks.callback(Lock(directory, self.dependencies.files).close)
 
     def _make_pipeline(self, opened: Opened) -> None:
         storage = self.config.storage
@@ -480,14 +480,31 @@ class Node:
         async with self._verifying:
             self.sequencer.decider.flush()
             self._writer.commit()
-            await self._threads.wait_for_writer()
-            return await verify_stores(
-                list(self.stores), self._engine, self.dependencies, self._raise_if_closing
-            )
+            await run_job(self._threads.writer, lambda: None)  # wait for the commit
+            return await self._verify_committed()
 
-    def _raise_if_closing(self, _what: str, _count: int) -> None:
-        if self._closed:
-            raise ShuttingDown("the node is closing")
+    async def _verify_committed(self) -> Verification:
+        """Verify the committed data of each store on a separate thread, which stops if the caller is cancelled."""
+        found, engine, abandoned = Verification(), self._engine, threading.Event()
+
+        def raise_if_stopping(_what: str, _count: int) -> None:
+            if abandoned.is_set():
+                raise asyncio.CancelledError
+            if self._closed:
+                raise ShuttingDown("the node is closing")
+
+        verify = partial(verify_file, progress=raise_if_stopping, vfs=self.dependencies.vfs, running=True)
+        worker = self.dependencies.workers("verify", 1)
+        try:
+            for name in list(self.stores):
+                part, created_index = Verification(), engine.created.get(name, 0)
+                await run_job(worker, partial(verify, engine.file_of(name, created_index), name, part))
+                if engine.created.get(name) == created_index:  # otherwise the store was dropped meanwhile
+                    found.merge(part)
+        finally:
+            abandoned.set()
+            await asyncio.to_thread(worker.close)
+        return found
 
     # -- closing ---------------------------------------------------------------------------------
 
@@ -555,17 +572,13 @@ class Node:
     def _abandon(self) -> None:
         """Close everything that is open. If one thing fails to close, the others are still closed."""
         with ExitStack() as stack:
-            stack.callback(self._release)
+            stack.callback(self._locks.close)
             stack.callback(self._summaries_db.close)
             if self._opened is not None:
                 stack.callback(self._opened.journal.close)
                 stack.callback(self._opened.engine.close)
             for readers in self._readers.values():
                 stack.callback(readers.close)
-
-    def _release(self) -> None:
-        while self._locks:
-            self._locks.pop().close()
 
 
 class Threads:
@@ -581,10 +594,6 @@ class Threads:
         self.conditions = make("conditions", 1)
         self.summaries = make("summaries", 1)
 
-    async def wait_for_writer(self) -> None:
-        """Wait until the writer's thread has done every job that is queued now."""
-        await run_job(self.writer, lambda: None)
-
     async def stop(self, last: Callable[[], object]) -> None:
         """Let every thread finish its queue and exit. The writer's thread exits last, after running `last`."""
         fetching = (self.reader, self.fetch, self.conditions, self.summaries)
@@ -592,33 +601,3 @@ class Threads:
             await run_job(self.writer, worker.close)
         await run_job(self.writer, last)
         await run_job(self.writer, self.writer.close)
-
-
-async def verify_stores(
-    names: Sequence[str], engine: Engine, dependencies: Dependencies, progress: Callable[[str, int], None]
-) -> Verification:
-    """Verify the committed data of the named stores on a separate thread.
-
-    If `progress` raises an exception, the verification is aborted.
-    """
-    found = Verification()
-    abandoned = threading.Event()
-
-    def report(what: str, count: int) -> None:
-        if abandoned.is_set():
-            raise asyncio.CancelledError
-        progress(what, count)
-
-    worker = dependencies.workers("verify", 1)
-    try:
-        for name in names:
-            created_index = engine.created.get(name, 0)
-            part, path = Verification(), engine.file_of(name, created_index)
-            verify = partial(verify_file, progress=report, vfs=dependencies.vfs, running=True)
-            await run_job(worker, partial(verify, path, name, part))
-            if engine.created.get(name) == created_index:  # otherwise the store was dropped meanwhile
-                found.merge(part)
-    finally:
-        abandoned.set()
-        await asyncio.to_thread(worker.close)
-    return found

@@ -52,7 +52,7 @@ def restore(
     places = places_of(config)
     _require_empty(places)
     with ExitStack() as stack:
-        for directory in (config.data_dir, *(other.parent for other in places.other_directories)):
+        for directory in places.data_dirs:
             stack.callback(Lock(directory).close)
         _require_empty(places)
         with explaining(config.data_dir, dependencies.files):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from typing import Protocol
 
 from shoal.base.clock import Clock, SystemClock
 from shoal.storage.disk.files import Files, RealFiles
@@ -13,22 +12,18 @@ from shoal.storage.disk.workers import ThreadWorker, Worker
 from shoal.system.hardware import read_serials
 
 
-class Workers(Protocol):
-    """Creates a node's worker threads. Tests pass a factory whose workers run jobs inline."""
-
-    def __call__(self, name: str, threads: int) -> Worker:
-        """Return a worker with the given number of threads."""
-
-
 class Dependencies:
-    """A node's clock, files, threads, randomness and hardware. The defaults are the real ones."""
+    """A node's clock, files, threads, randomness and hardware. The defaults are the real ones.
+
+    `workers` takes a name and a number of threads, and returns a new worker.
+    """
 
     def __init__(
         self,
         *,
         clock: Clock | None = None,
         files: Files | None = None,
-        workers: Workers | None = None,
+        workers: Callable[[str, int], Worker] | None = None,
         entropy: Callable[[int], bytes] = os.urandom,
         vfs: str | None = None,
         serials: Callable[[], tuple[str, ...]] = read_serials,

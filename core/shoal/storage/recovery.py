@@ -40,7 +40,7 @@ from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, 
 from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
-from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.database import open_connection, read_meta
 from shoal.storage.transfer.install import HOLLOW, complete, empty, pending_install
 from shoal.system.ownership import prepare_file
 
@@ -129,7 +129,7 @@ def recover(config: Config, dependencies: Dependencies, places: Places, reserve:
     attempt: Callable[[], Opened] = partial(
         open_storage,
         dependencies.files,
-        config.data_dir,
+        places,
         Settings(
             storage.commit_rows,
             storage.commit_bytes,
@@ -140,8 +140,6 @@ def recover(config: Config, dependencies: Dependencies, places: Places, reserve:
         partial(new_identity, config, dependencies.entropy),
         segment_bytes=storage.segment_bytes,
         floor_bytes=reserve.floor_bytes,
-        store_directory=places.store_directory,
-        other_directories=places.other_directories,
     )
     try:
         if _is_cache(config, dependencies.files):
@@ -223,31 +221,27 @@ def _open_cache(attempt: Callable[[], Opened], files: Files, places: Places) -> 
 
 def open_storage(
     files: Files,
-    data_dir: Path,
+    places: Places,
     settings: Settings,
     new_identity: Callable[[], Identity],
     *,
     segment_bytes: int,
     floor_bytes: int,
-    store_directory: Callable[[str], Path | None] = lambda _: None,
-    other_directories: Sequence[Path] = (),
 ) -> Opened:
-    """Recover everything in `data_dir`. Raises StorageError or a subclass, with a message that says what to do."""
-    notes: list[str] = []
-    places = Places(data_dir, store_directory, other_directories)
+    """Recover the whole data directory. Raises StorageError or a subclass, with a message that says what to do."""
     install = pending_install(files, places)
     generation = current_generation(files, places) if install is None else install.generation
     directory = places.directory(generation)
     has_data = (directory / CATALOG).exists()
     journal = open_journal(
         files,
-        data_dir / "journal",
+        places.data_dir / "journal",
         new_identity,
         segment_bytes=segment_bytes,
         floor_bytes=floor_bytes,
         may_create=not has_data,
     )
-    notes += journal.notes
+    notes = [*journal.notes]
     if (directory / DIVERGED).exists():
         _set_aside(files, places, generation)
         notes.append(
@@ -499,4 +493,4 @@ def _meta_of(path: Path, vfs: str | None) -> dict[str, Any]:
     with closing(open_connection(path, cache_bytes=0, vfs=vfs, read_only=True)) as connection:
         if connection.execute("SELECT 1 FROM sqlite_schema WHERE name = 'meta'").fetchone() is None:
             return {}
-        return dict(connection.execute("SELECT key, value FROM meta"))
+        return read_meta(connection)

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import apsw
 
-from shoal.errors import JournalCorrupt, StorageError
+from shoal.errors import StorageError
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.generation import CURRENT, Places, require_whole
-from shoal.storage.engine.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST
+from shoal.storage.engine.engine import CATALOG, CHECKED_BYTES, STORES_DIGEST, store_file
 from shoal.storage.journal.segment import Scan, SegmentError, scan
-from shoal.storage.journal.segment_files import SUFFIX
+from shoal.storage.journal.segment_files import SegmentFiles
 from shoal.storage.recovery import Lock
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.hash_chain import row_digest
@@ -38,8 +38,7 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
     current = data_dir / "db" / CURRENT
     if not current.exists():
         raise StorageError(f"{data_dir} holds no store; pass the node's data directory")
-    lock = Lock(data_dir)
-    try:
+    with closing(Lock(data_dir)):
         found = Verification()
         install = pending_install(RealFiles(), Places(data_dir))
         name = current.read_text(encoding="utf-8", errors="replace").strip()
@@ -53,7 +52,7 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
                 "a Raft snapshot was being installed: start the node to finish that, then verify again"
             )
         for name, created_index in stores:
-            path = directory / f"{name}-{created_index}.db"
+            path = directory / store_file(name, created_index)
             if path.exists():
                 verify_file(path, name, found, progress=progress)
             else:
@@ -62,15 +61,12 @@ def verify(data_dir: Path, *, progress: Progress = _ignore_progress) -> Verifica
                     f"{path.name} was not found; if the store has a data_dir of its own, verify while the node runs",
                 )
         return found
-    finally:
-        lock.close()
 
 
 def _verify_catalogue(path: Path, found: Verification) -> list[tuple[str, int]]:
     """Verify the catalogue, and return each store's name and the index of the entry that created the store."""
     try:
-        connection = open_connection(path, cache_bytes=64 * 1024, read_only=True)
-        with closing(connection):
+        with closing(open_connection(path, cache_bytes=64 * 1024, read_only=True)) as connection:
             check_structure(connection, "the catalogue", found, len(CATALOG_MIGRATIONS))
             check_meta(connection, "the catalogue", found)
             stores = sorted(
@@ -91,7 +87,7 @@ def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
     applied = []
     for path, begins_after in (
         (directory / CATALOG, 0),
-        *((directory / f"{name}-{index}.db", index - 1) for name, index in stores),
+        *((directory / store_file(name, index), index - 1) for name, index in stores),
     ):
         try:
             with closing(open_connection(path, cache_bytes=64 * 1024, read_only=True)) as connection:
@@ -116,36 +112,32 @@ def verify_file(
     If `running` is true, large files skip SQLite's integrity check, which would block WAL truncation for too long.
     """
     try:
-        connection = open_connection(path, cache_bytes=8 * 1024 * 1024, vfs=vfs, read_only=True)
-    except _UNREADABLE as error:
-        found.add(str(path), f"SQLite cannot read the file: {error}")
-        return
-    try:
-        structure = not running or path.stat().st_size <= CHECKED_BYTES
-        verifier = StoreVerifier(connection, f"store {name}", found, lambda: progress("events", found.events))
-        verifier.verify(structure=structure)
+        with closing(
+            open_connection(path, cache_bytes=8 * 1024 * 1024, vfs=vfs, read_only=True)
+        ) as connection:
+            verifier = StoreVerifier(
+                connection, f"store {name}", found, lambda: progress("events", found.events)
+            )
+            verifier.verify(structure=not running or path.stat().st_size <= CHECKED_BYTES)
     except (*_UNREADABLE, FileNotFoundError) as error:
         found.add(str(path), f"SQLite cannot read the file: {error}")
-    finally:
-        connection.close()
 
 
-# --- the journal
+# -- the journal -----------------------------------------------------------------------------------
 
 
 def _verify_journal(directory: Path, applied: list[int], found: Verification) -> None:
     """Verify each segment, the links between segments, and that the journal's range matches the databases."""
     files = RealFiles()
-    names = [name for name in files.names(directory) if name.endswith(SUFFIX)] if directory.exists() else []
+    paths = SegmentFiles(files, directory).paths() if directory.exists() else []
     known = len(found.problems)
     before: Scan | None = None
     first_index, last_index = 0, 0
-    for name in names:
-        path = directory / name
+    for path in paths:
         found.segments += 1
         try:
-            read = scan(files.read(path), last=name == names[-1])
-        except (SegmentError, JournalCorrupt) as error:
+            read = scan(files.read(path), last=path == paths[-1])
+        except SegmentError as error:
             found.add(str(path), str(error))
             before = None
             continue

@@ -56,7 +56,7 @@ async def exact(node: Node, leader: Node | None = None) -> tuple[float, float, i
     await node.sequencer.wait_applied((leader or node).consensus.commit_index, 20_000)
     await commit(node)
     async with asyncio.timeout(20):
-        while (found := await node.store("main").scans.series(QUERY, Scope())).sampled:
+        while (found := await node.store("main").scans.series(QUERY, Scope())).sampled:  # noqa: ASYNC110 - polls like a client
             await asyncio.sleep(0.005)
     points = found.points.values()
     return min(p.minimum for p in points), max(p.maximum for p in points), sum(p.events for p in points)

@@ -177,7 +177,7 @@ async def test_the_journal_is_truncated_and_the_removed_entries_are_in_the_datab
             await commit(node)
             await asyncio.sleep(0.005)
         assert node._journal.segment_count <= 2
-        assert node._journal.stats.segments_dropped >= 3
+        assert node._journal._segments[0].sequence > 3
     assert segments(tmp_path / "journal")[0].name > "0000000000000001.seg"
     async with opened(small(tmp_path)) as node:
         assert [event.version for event in await node.store("main").streams.read("s", count=200)] == list(
@@ -200,14 +200,14 @@ async def test_no_segment_is_removed_while_a_reader_blocks_the_checkpoint(tmp_pa
         for _ in range(3):
             await commit(node)
             await asyncio.sleep(0.01)
-        assert node._journal.stats.segments_dropped == 0
+        assert node._journal._segments[0].sequence == 1
         await asyncio.to_thread(pin.close)
         for _ in range(200):
             await commit(node)
             await asyncio.sleep(0.005)
-            if node._journal.stats.segments_dropped:
+            if node._journal._segments[0].sequence > 1:
                 break
-        assert node._journal.stats.segments_dropped > 0
+        assert node._journal._segments[0].sequence > 1
 
 
 async def test_rows_of_hard_deleted_streams_are_removed_gradually(tmp_path, monkeypatch):

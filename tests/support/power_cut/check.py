@@ -76,13 +76,11 @@ def reopen(data_dir: Path) -> Opened:
     places = places_of(Config(data_dir=data_dir, stores=stores_in(data_dir)))
     return open_storage(
         RealFiles(),
-        data_dir,
+        places,
         Settings(COMMIT_ROWS, 1 << 20, 1 << 18, 1 << 20),
         lambda: Identity("cluster", "node", bytes(16)),
         segment_bytes=SEGMENT_BYTES,
         floor_bytes=0,
-        store_directory=places.store_directory,
-        other_directories=places.other_directories,
     )
 
 

@@ -145,6 +145,33 @@ def make_directory(files: Files, path: Path) -> None:
         files.sync_dir(path.parent)
 
 
+def sync_file(files: Files, path: Path) -> None:
+    """Make the content of a closed file durable."""
+    fd = files.open(path)
+    try:
+        files.sync_data(fd)
+    finally:
+        files.close(fd)
+
+
+def preallocate(files: Files, path: Path, size: int) -> bool:
+    """Create a file with `size` allocated bytes. Returns False, and leaves no file, if the disk is full."""
+    try:
+        fd = files.create(path)
+        try:
+            files.allocate(fd, size)
+        except OSError:
+            files.unlink(path)
+            raise
+        finally:
+            files.close(fd)
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+        return False
+    return True
+
+
 def _written_bytes(fd: int) -> int:
     """Return the offset at which a file's data ends. The rest of a preallocated segment is a hole and is not read."""
     end = 0

@@ -15,7 +15,7 @@ from pathlib import Path
 import apsw
 
 from shoal.errors import DiskFull
-from shoal.storage.disk.files import NO_SPACE, Files
+from shoal.storage.disk.files import NO_SPACE, Files, preallocate
 from shoal.storage.disk.workers import Worker
 
 RETRY_S = 2.0
@@ -118,6 +118,7 @@ class Reserve:
     def __init__(self, files: Files, data_dir: Path, size: int) -> None:
         self._files = files
         self._directory = data_dir
+        self._path = data_dir / NAME
         self._size = size
         self._lock = threading.Lock()
         self.reusable_bytes = 0
@@ -141,33 +142,20 @@ class Reserve:
     def hold(self) -> bool:
         """Allocate the reserve file if that leaves `floor_bytes` free. Returns whether the file now exists."""
         with self._lock:
-            return self._hold()
-
-    def _hold(self) -> bool:
-        # The file is too short after a power cut during its allocation, and after its size setting was raised.
-        if self.held and self._files.size(self._directory / NAME) < self._size:
-            self._files.unlink(self._directory / NAME)
-        if self._size == 0 or self.held:
-            return self.held
-        if self.free_bytes < self._size + self.floor_bytes:
-            return False
-        fd = self._files.create(self._directory / NAME)
-        try:
-            self._files.allocate(fd, self._size)
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            self._files.unlink(self._directory / NAME)
-            return False
-        finally:
-            self._files.close(fd)
-        return True
+            # The file is too short after a power cut during its allocation, and after its size setting was raised.
+            if self.held and self._files.size(self._path) < self._size:
+                self._files.unlink(self._path)
+            if self._size == 0 or self.held:
+                return self.held
+            return self.free_bytes >= self._size + self.floor_bytes and preallocate(
+                self._files, self._path, self._size
+            )
 
     def release(self) -> None:
         """Delete the reserve file to free its space."""
         with self._lock:
             if self.held:
-                self._files.unlink(self._directory / NAME)
+                self._files.unlink(self._path)
 
 
 def is_disk_full(error: BaseException, connections: Iterable[apsw.Connection] = ()) -> bool:

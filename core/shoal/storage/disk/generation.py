@@ -44,6 +44,11 @@ class Places(msgspec.Struct, frozen=True):
         return self.data_dir / "db"
 
     @property
+    def data_dirs(self) -> list[Path]:
+        """The node's data directory, and the data directories that are configured for single stores."""
+        return [self.data_dir, *(other.parent for other in self.other_directories)]
+
+    @property
     def summaries(self) -> Path:
         """The directory that holds the summaries of series."""
         return self.data_dir / "summaries"

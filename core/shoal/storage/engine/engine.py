@@ -201,17 +201,12 @@ class Engine:
     @property
     def oldest_applied(self) -> int:
         """The lowest applied index among all databases. Replay of the journal starts with the next entry."""
-        return min([self.catalog.applied_index, *(store.db.applied_index for store in self.stores.values())])
+        return min(database.applied_index for database in self.databases())
 
     @property
     def newest_applied(self) -> int:
         """The highest entry index that at least one database has committed."""
-        return max([self.catalog.applied_index, *(store.db.applied_index for store in self.stores.values())])
-
-    @property
-    def oldest_committed(self) -> int:
-        """The last entry that every database has committed."""
-        return min(database.applied_index for database in self.databases())
+        return max(database.applied_index for database in self.databases())
 
     def quick_check(self, *, everything: bool) -> None:
         """Run SQLite's quick check, skipping large files unless `everything` is set. Raises DatabaseCorrupt."""

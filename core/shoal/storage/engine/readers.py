@@ -17,18 +17,18 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 import apsw
 
-from shoal.base.futures import fail, resolve
 from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, ShuttingDown, Timeout
 from shoal.model.machine.sizes import row_bytes
-from shoal.storage.disk.workers import Submits, Worker
+from shoal.storage.disk.workers import Submits, Worker, run_job
+from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.sql_view import fetch_one
 from shoal.storage.engine.store_db import StoreDb, is_corrupt
 from shoal.storage.queries import queries
-from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.database import open_connection, read_transaction
 from shoal.store.common.ports import Bounds, Hit, Need, ReadSet, Search
 
 T = TypeVar("T")
@@ -107,7 +107,6 @@ class StoreReaders:
         self._idle: list[apsw.Connection] = []
         self._lock = threading.Lock()
         self._closed = False
-        self._loop = asyncio.get_running_loop()
         self.reads = 0
 
     # -- the port --------------------------------------------------------------------------------
@@ -163,10 +162,8 @@ class StoreReaders:
     async def _await(self, worker: Submits, job: Callable[[], T]) -> T:
         self._require_open()
         self.reads += 1
-        future: asyncio.Future[Any] = self._loop.create_future()
-        worker.submit(job, partial(_resolve_or_fail, future))
         try:
-            result: T = await future
+            return await run_job(worker, job)
         except apsw.Error as error:
             if self._closed or self._store() is None:  # the store's files were removed during the read
                 raise self._gone() from error
@@ -177,8 +174,6 @@ class StoreReaders:
             )
             self._failed(damaged)
             raise damaged from error
-        else:
-            return result
 
     def _require_open(self) -> None:
         if self._closed:
@@ -201,7 +196,7 @@ class StoreReaders:
         connection, idle = self._take()
         try:
             running.begin(connection)
-            with _limited(connection, running, budget_ms), _one_snapshot(connection):
+            with _limited(connection, running, budget_ms), read_transaction(connection):
                 return query(connection, *arguments)
         finally:
             running.end()
@@ -268,7 +263,7 @@ class StoreReaders:
         """Fetch the committed data that the state machine needs to evaluate a command. Runs on a reader thread."""
         connection, idle = self._take()
         try:
-            with _one_snapshot(connection):
+            with read_transaction(connection):
                 return fetch_one(connection, need)
         finally:
             self._give(connection, idle)
@@ -298,28 +293,6 @@ def _limited(connection: apsw.Connection, running: _Running, budget_ms: int | No
         connection.set_progress_handler(None)
 
 
-@contextmanager
-def _one_snapshot(connection: apsw.Connection) -> Iterator[None]:
-    """Run the enclosed statements in one read transaction, so that they all see the same commit."""
-    connection.execute("BEGIN")
-    try:
-        yield
-    finally:
-        if connection.in_transaction:
-            connection.execute("ROLLBACK")
-
-
-def _resolve_or_fail(future: asyncio.Future[Any], outcome: Any) -> None:
-    if isinstance(outcome, BaseException):
-        fail(future, outcome)
-    else:
-        resolve(future, outcome)
-
-
-class _EngineFetch(Protocol):
-    def fetch(self, needs: Sequence[Need]) -> dict[str, ReadSet]: ...
-
-
 class ReadSetFetcher:
     """Fetches the stored data that the state machine needs to evaluate commands.
 
@@ -335,7 +308,7 @@ class ReadSetFetcher:
         pool: Worker,
         conditions: Worker,
         writer: Submits,
-        engine: _EngineFetch,
+        engine: Engine,
     ) -> None:
         self._readers = readers
         self._pool = pool

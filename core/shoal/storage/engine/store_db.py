@@ -493,8 +493,7 @@ class StoreDb:
         return number
 
     def _one(self, sql: str, *arguments: Any) -> int:
-        found = self.db.connection.execute(sql, arguments).fetchone()
-        return 0 if found is None else int(found[0])
+        return int(self.db.connection.execute(sql, arguments).get or 0)
 
     def close(self) -> None:
         """Close the file; an open transaction is rolled back."""

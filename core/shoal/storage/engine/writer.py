@@ -148,11 +148,9 @@ class Writer:
             self._continue_vacuum()  # a new feature level has added an index
 
     def _commit(self) -> None:
-        if self._broken is not None:
-            return
         rows = self._engine.rows_pending
         started = time.perf_counter_ns()
-        if not self._guarded(self._engine.commit, self._engine.applied_index):
+        if not self._guarded(self._engine.commit):
             return
         telemetry.emit(
             telemetry.DATABASE_COMMITTED,
@@ -163,7 +161,7 @@ class Writer:
         self._continue_vacuum()
 
     def _make_durable(self, done: Callable[[Report], None]) -> None:
-        if self._broken is None and self._guarded(self._engine.make_durable, self._engine.applied_index):
+        if self._guarded(self._engine.make_durable):
             self._call(partial(done, self._engine.report()))
 
     def _commit_and(self, job: Callable[[], object]) -> object:
@@ -172,15 +170,13 @@ class Writer:
 
     def _raise_file_level(self, level: int) -> None:
         self._commit()
-        if self._broken is None:
-            self._guarded(partial(self._engine.raise_file_level, level), self._engine.applied_index)
+        self._guarded(partial(self._engine.raise_file_level, level))
         if self._unless_broken(lambda: self._engine.file_level) != level:
             raise DiskFull("the disk has no space to upgrade the databases: free some space, then try again")
 
     def _read(self, job: Callable[[], object]) -> object:
         """Flush the buffered rows, then run the read `job`. If the flush fills the disk, recover before reading."""
-        if self._broken is None:
-            self._guarded(self._engine.flush, self._engine.applied_index)
+        self._guarded(self._engine.flush)
         return self._unless_broken(job)
 
     def _unless_broken(self, job: Callable[[], object]) -> object:
@@ -188,11 +184,16 @@ class Writer:
             raise StorageError(f"the database failed; restart the node: {self._broken}")
         return job()
 
-    def _guarded(self, job: Callable[[], object], index: int) -> bool:
+    def _guarded(self, job: Callable[[], object], index: int | None = None) -> bool:
         """Run `job`, and return False if the databases have failed for good.
 
-        If the disk fills up, delete the reserve file and recover by replaying the journal up to entry `index`.
+        If the disk fills up, delete the reserve file and recover by replaying the journal up to entry `index`. The
+        default is the last applied entry.
         """
+        if self._broken is not None:
+            return False
+        if index is None:
+            index = self._engine.applied_index
         try:
             job()
         except Exception as error:  # noqa: BLE001 - reported to the node, which stops
@@ -238,9 +239,7 @@ class Writer:
             )
 
     def _truncate_wals(self) -> None:
-        if self._broken is None and self._guarded(
-            partial(truncate_wals, self._engine), self._engine.applied_index
-        ):
+        if self._guarded(partial(truncate_wals, self._engine)):
             self._call(partial(self._on_committed, self._engine.report()))
             self._continue_vacuum()
 

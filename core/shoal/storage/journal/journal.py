@@ -53,8 +53,6 @@ class JournalStats(msgspec.Struct):
     batches: int = 0
     bytes_appended: int = 0
     sync_seconds: float = 0.0
-    segments_created: int = 0
-    segments_dropped: int = 0
 
 
 class Journal:
@@ -113,7 +111,7 @@ class Journal:
                 continue
             records = unread if current else None
             if records is None:
-                records = self._segment_files.read(segment.path, segment.end, last=current)
+                records = self._segment_files.read(segment.path, last=current, end=segment.end).records
             replaced_from = min((later.lowest for later in segments[place + 1 :]), default=NO_INDEX)
             yield from (r for r in live_entries(records) if after < r.index < replaced_from)
 
@@ -232,15 +230,11 @@ class Journal:
         because the last segment is never removed.
         """
         dropped = 0
-        while len(self._segments) > 1 and self._segments[0].last_index <= index:
-            self._remove(self._segments.pop(0))
+        while self.droppable(index):
+            self._segment_files.remove(self._segments.pop(0).path)
             self.first_index = self._segments[0].first_index
             dropped += 1
         return dropped
-
-    def _remove(self, segment: _Segment) -> None:
-        self._segment_files.remove(segment.path)
-        self.stats.segments_dropped += 1
 
     def droppable(self, index: int) -> bool:
         """Whether `drop_through` would remove anything."""
@@ -293,20 +287,17 @@ class Journal:
     def _remove_stale(self) -> None:
         """Remove the stale segments after a reset, oldest first, so that the remaining ones stay consecutive."""
         while self._stale:
-            self._remove(self._stale.pop(0))
+            self._segment_files.remove(self._stale.pop(0).path)
 
     # -- rolling ---------------------------------------------------------------------------------
 
     def _roll(self, need: int, *, use_reserve: bool) -> None:
         with self._spare_lock:
-            self._roll_to_next(need, use_reserve=use_reserve)
-
-    def _roll_to_next(self, need: int, *, use_reserve: bool) -> None:
-        size = max(self._segment_bytes, HEADER_BYTES + need)
-        spare = self._segment_files.has_spare() and size == self._segment_bytes
-        if not spare and not use_reserve and not self._segment_files.has_space(size + self.floor_bytes):
-            raise DiskFull(DISK_FULL)
-        self._start_segment(self._next_head(size), spare=spare)
+            size = max(self._segment_bytes, HEADER_BYTES + need)
+            spare = self._segment_files.has_spare() and size == self._segment_bytes
+            if not spare and not use_reserve and not self._segment_files.has_space(size + self.floor_bytes):
+                raise DiskFull(DISK_FULL)
+            self._start_segment(self._next_head(size), spare=spare)
 
     def _next_head(self, size: int) -> SegmentHead:
         return SegmentHead(
@@ -329,7 +320,6 @@ class Journal:
         self._segments.append(
             _Segment(path, head.sequence, head.first_index, head.first_index - 1, HEADER_BYTES)
         )
-        self.stats.segments_created += 1
 
     def close(self) -> None:
         """Close the file; everything appended is durable already."""
@@ -349,8 +339,8 @@ class Journal:
                 f"{path}: this segment does not follow the one before; a segment is missing. "
                 "Restore the data directory from a backup"
             )
-        elif head_resets(head, self.last_index, self.last_term):
-            self._begin_at(head)
+        elif (head.first_index - 1, head.last_term) != (self.last_index, self.last_term):
+            self._begin_at(head)  # the segment restarts the log after a Raft snapshot
         self._segments.append(
             _Segment(path, head.sequence, head.first_index, head.first_index - 1, found.end)
         )
@@ -374,11 +364,6 @@ class Journal:
         self.terms.clear()
         self.hard_state = head.hard_state
         self.configurations = [(head.configuration_index, head.configuration)]
-
-
-def head_resets(head: SegmentHead, last_index: int, last_term: int) -> bool:
-    """Return whether the segment with header `head` restarts the log, as it does after a Raft snapshot."""
-    return (head.first_index - 1, head.last_term) != (last_index, last_term)
 
 
 def open_journal(
@@ -411,6 +396,6 @@ def open_journal(
         return journal
     for path in paths:
         last = path == paths[-1]
-        journal._adopt(path, segment_files.check(path, last=last), last=last)  # noqa: SLF001 - the class's factory
+        journal._adopt(path, segment_files.read(path, last=last), last=last)  # noqa: SLF001 - the class's factory
     journal._remove_stale()  # noqa: SLF001 - the class's factory
     return journal

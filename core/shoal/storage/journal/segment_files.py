@@ -7,19 +7,12 @@ records.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 from shoal.errors import DiskFull, JournalCorrupt
-from shoal.storage.disk.files import NO_SPACE, Files
-from shoal.storage.journal.segment import (
-    Record,
-    Scan,
-    SegmentError,
-    SegmentHead,
-    encode_head,
-    scan,
-)
+from shoal.storage.disk.files import NO_SPACE, Files, preallocate
+from shoal.storage.journal.segment import Scan, SegmentError, SegmentHead, encode_head, scan
 
 SUFFIX = ".seg"
 SPARE = "spare"
@@ -39,22 +32,20 @@ class SegmentFiles:
             self._directory / name for name in self._files.names(self._directory) if name.endswith(SUFFIX)
         ]
 
-    def check(self, path: Path, *, last: bool) -> Scan:
-        """Read a whole segment when the journal is opened. Raises JournalCorrupt."""
+    def read(self, path: Path, *, last: bool, end: int | None = None) -> Scan:
+        """Read a segment, up to byte offset `end` if given. Raises JournalCorrupt."""
         try:
-            found = scan(self._files.read(path), last=last)
+            found = scan(self._files.read(path)[:end], last=last)
         except SegmentError as error:
             raise JournalCorrupt(f"{path}: {error}. Restore the data directory from a backup") from error
         if found.corrupt_at is not None:
-            raise _corrupt(path, found.corrupt_at)
+            raise JournalCorrupt(
+                f"{path}: the record at byte {found.corrupt_at} was durable and is damaged; acknowledged events "
+                "would be lost. Restore the data directory from a backup",
+                path=str(path),
+                offset=found.corrupt_at,
+            )
         return found
-
-    def read(self, path: Path, end: int, *, last: bool) -> list[Record]:
-        """Return the segment's records that lie before byte offset `end`. Raises JournalCorrupt."""
-        found = scan(self._files.read(path)[:end], last=last)
-        if found.corrupt_at is not None:
-            raise _corrupt(path, found.corrupt_at)
-        return found.records
 
     def repair_end(self, path: Path, fd: int, found: Scan) -> list[str]:
         """Cut a torn record off the last segment and restore the file's size. Returns messages for the operator."""
@@ -86,18 +77,8 @@ class SegmentFiles:
 
     def prepare_spare(self, size: int, floor_bytes: int) -> None:
         """Preallocate the file for the next segment, unless it exists or would leave less than `floor_bytes` free."""
-        path = self._directory / SPARE
-        if self.has_spare() or not self.has_space(size + floor_bytes):
-            return
-        with suppress(DiskFull), _as_disk_full():
-            fd = self._files.create(path)
-            try:
-                self._files.allocate(fd, size)
-            except OSError:
-                self._files.unlink(path)
-                raise
-            finally:
-                self._files.close(fd)
+        if not self.has_spare() and self.has_space(size + floor_bytes):
+            preallocate(self._files, self._directory / SPARE, size)
 
     def create(self, head: SegmentHead, *, spare: bool) -> tuple[Path, int, int]:
         """Create a segment durably, and return its path, its open descriptor and the salt of its checksums.
@@ -142,12 +123,3 @@ def _as_disk_full() -> Iterator[None]:
         if error.errno not in NO_SPACE:
             raise
         raise DiskFull(DISK_FULL) from error
-
-
-def _corrupt(path: Path, offset: int) -> JournalCorrupt:
-    return JournalCorrupt(
-        f"{path}: the record at byte {offset} was durable and is damaged; acknowledged events would be lost. "
-        "Restore the data directory from a backup",
-        path=str(path),
-        offset=offset,
-    )

@@ -44,7 +44,6 @@ from shoal.storage.queries.filters import (
 from shoal.storage.queries.filters import version_after as version_after  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.latest import latest as latest  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
-from shoal.storage.queries.payloads import joined_payloads as joined_payloads  # noqa: PLC0414 - as above
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.series import series as series  # noqa: PLC0414 - a part of Queries
 from shoal.storage.tables.deletions_db import deletion_of, has_deletions, last_removed, removed_event
@@ -52,7 +51,7 @@ from shoal.storage.tables.sizes_db import surplus as surplus  # noqa: PLC0414 - 
 from shoal.storage.tables.time_index import CLOCK_US, read_within
 from shoal.store.common.pages import take
 from shoal.store.common.ports import Bounds, Hit, Removable
-from shoal.types import MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
+from shoal.types import CBOR, JSON, MAX_VERSION, EventFilter, Query, Snapshot, StreamInfo
 
 _SIZE = (  # like row_bytes, but without the stream's name
     f"{EVENT_ROW_BYTES} + length(e.event_id) + length(t.name) + length(e.data) + "
@@ -71,6 +70,8 @@ The `next` cursor would otherwise reveal how many such events exist.
 """
 
 IDS_AT_ONCE = 128
+PAYLOAD_BYTES = 2_048
+"""The largest payload that `joined_payloads` joins with others. This limits the size of a page."""
 
 
 def head(connection: apsw.Connection, stream_id: str) -> Head | None:
@@ -87,10 +88,9 @@ def head(connection: apsw.Connection, stream_id: str) -> Head | None:
 
 def last_event_us(connection: apsw.Connection) -> int | None:
     """Return when the last event was recorded, with clock corrections applied, or None if there are no events."""
-    row = connection.execute(
-        f"SELECT {CLOCK_US} FROM event e ORDER BY e.position DESC LIMIT 1"  # noqa: S608 - a constant
-    ).fetchone()
-    return None if row is None else int(row[0])
+    sql = f"SELECT {CLOCK_US} FROM event e ORDER BY e.position DESC LIMIT 1"  # noqa: S608 - a constant
+    time_us: int | None = connection.execute(sql).get
+    return time_us
 
 
 def greatest_uuid(connection: apsw.Connection) -> bytes:
@@ -200,6 +200,27 @@ def stream_rows_within(
     return rows, following if low <= following <= high else None
 
 
+def joined_payloads(
+    connection: apsw.Connection, stream_id: str, low: int, high: int, span: Span | None
+) -> list[bytes] | None:
+    """Return the JSON payloads of versions `low` to `high`, as `shoal.store.common.ports.Queries` describes.
+
+    The query returns a single row, so SQLite does all the work in one call, with the GIL released.
+    """
+    when, times = happened_in(connection, span)
+    # The length is tested first, because SQLite knows it without reading the payload. `group_concat` receives the rows
+    # in the order of the subquery.
+    count, joined = connection.execute(
+        "SELECT count(item), CAST(group_concat(item, char(0)) AS BLOB) FROM ("  # noqa: S608 - constants
+        f"SELECT CASE WHEN length(e.data) > {PAYLOAD_BYTES} OR e.content_type = '{CBOR}' THEN NULL "
+        f"WHEN ifnull(e.content_type, '{JSON}') = '{JSON}'{when} THEN e.data ELSE 'null' END AS item FROM event e "
+        "WHERE e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ? ORDER BY e.version)",
+        (*times, stream_id, low, high),
+    ).get
+    # JSON text cannot contain a zero byte.
+    return joined.split(b"\0") if count == high - low + 1 else None
+
+
 def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
     """Summarise a stream's events with versions `low` to `high`, in preparation for removing them.
 
@@ -286,8 +307,7 @@ def first_match(
     readable version, and `removed` describes newly removed events.
     """
     selection = EventFilter(query=query, system=True)
-    (last,) = connection.execute("SELECT max(position) FROM event").fetchone() or (None,)
-    high = min(high, last or 0)
+    high = min(high, connection.execute("SELECT max(position) FROM event").get or 0)
     branches = all_branches(connection, selection)
     start, width = low, FIRST_RANGE
     while start <= high:
@@ -506,28 +526,23 @@ def replaying(connection: apsw.Connection, name: str, after: int, count: int) ->
 
 def parked_count(connection: apsw.Connection, name: str) -> int:
     """How many events a subscription has parked."""
-    (count,) = connection.execute(
-        "SELECT count(*) FROM parked WHERE subscription = ?", (name,)
-    ).fetchone() or (0,)
-    return int(count)
+    return int(connection.execute("SELECT count(*) FROM parked WHERE subscription = ?", (name,)).get)
 
 
 def parked_below(connection: apsw.Connection, name: str, stream_id: str, end: int) -> int:
     """How many of a stream's versions below `end` a subscription has parked."""
-    (count,) = connection.execute(
+    count: int = connection.execute(
         "SELECT count(*) FROM parked p INDEXED BY parked_by_stream JOIN event e ON e.position = p.position "
         "WHERE p.subscription = ? AND p.stream = ? AND e.version < ?",
         (name, stream_id, end),
-    ).fetchone() or (0,)
-    return int(count)
+    ).get
+    return count
 
 
 def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
     """Map each stream to the number of its events that subscription `name` has parked."""
-    return Counter(
-        stream
-        for (stream,) in connection.execute("SELECT stream FROM parked WHERE subscription = ?", (name,))
-    )
+    rows = connection.execute("SELECT stream FROM parked WHERE subscription = ?", (name,))
+    return Counter(stream for (stream,) in rows)
 
 
 def events_at(

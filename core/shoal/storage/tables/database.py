@@ -6,6 +6,8 @@ connections wrote and checkpointed at once. That was fixed in 3.51.3, and older 
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +15,7 @@ import apsw
 
 from shoal.errors import DatabaseCorrupt, StorageError
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.schema import migrate
+from shoal.storage.tables.schema import migrate, schema_of
 from shoal.system.ownership import prepare_file
 
 _SAFE_FROM = (3, 51, 3)
@@ -79,7 +81,7 @@ class Database:
         except (apsw.CorruptError, apsw.NotADBError) as error:
             raise DatabaseCorrupt(f"{path}: {error}") from error
         try:
-            self.migrate(schema)
+            migrate(self.connection, migrations, path.name, schema)
             self._load_meta()
             self.can_shrink = self.connection.pragma("auto_vacuum") != 0
             """Whether free pages can be released. Files created by the first release do not support that."""
@@ -94,17 +96,13 @@ class Database:
     @property
     def schema(self) -> int:
         """The number of migrations that have been applied to the file."""
-        return int(self.connection.pragma("user_version"))
-
-    def migrate(self, schema: int | None) -> None:
-        """Apply migrations up to number `schema`, or all for None. No transaction may be open."""
-        migrate(self.connection, self._migrations, self.path.name, schema)
+        return schema_of(self.connection)
 
     def migrate_durably(self, schema: int) -> None:
-        """Like `migrate`, but sync the change before returning, even if a long read blocks checkpoints."""
+        """Apply and sync migrations up to `schema`, even if a read blocks checkpoints. No transaction may be open."""
         self.connection.execute("PRAGMA synchronous=FULL")
         try:
-            self.migrate(schema)
+            migrate(self.connection, self._migrations, self.path.name, schema)
         finally:
             self.connection.execute("PRAGMA synchronous=NORMAL")
 
@@ -139,7 +137,7 @@ class Database:
         self._load_meta()
 
     def _load_meta(self) -> None:
-        self.meta = dict(self.connection.execute("SELECT key, value FROM meta"))
+        self.meta = read_meta(self.connection)
         if self.meta and self.meta.get("digest") != self._digest():
             raise DatabaseCorrupt(f"{self.path}: the meta table does not match its digest")
         self.applied_index = max(int(self.meta.get("applied_index", 0)), self._begins_after)
@@ -208,10 +206,7 @@ class Database:
 
     def wal_bytes(self) -> int:
         """Size of the WAL file."""
-        try:
-            return self.path.with_name(self.path.name + "-wal").stat().st_size
-        except FileNotFoundError:
-            return 0
+        return wal_bytes(self.path)
 
     def close_replaced(self) -> None:
         """Close a file that has been replaced, skipping the usual checkpoint."""
@@ -224,6 +219,40 @@ class Database:
             self.connection.execute("ROLLBACK")
         self._open = False
         self.connection.close()
+
+
+def wal_bytes(path: Path) -> int:
+    """Return the size of the WAL of the database at `path`, or 0 if it has none."""
+    try:
+        return path.with_name(path.name + "-wal").stat().st_size
+    except FileNotFoundError:
+        return 0
+
+
+def file_bytes(connection: apsw.Connection) -> int:
+    """Return the size of a database, including its free pages."""
+    return int(connection.pragma("page_count") * connection.pragma("page_size"))
+
+
+def used_bytes(connection: apsw.Connection) -> int:
+    """Return the size of a database without its free pages."""
+    return file_bytes(connection) - int(connection.pragma("freelist_count") * connection.pragma("page_size"))
+
+
+@contextmanager
+def read_transaction(connection: apsw.Connection) -> Iterator[None]:
+    """Run the enclosed statements in one read transaction, so that they all see the same commit."""
+    connection.execute("BEGIN")
+    try:
+        yield
+    finally:
+        if connection.in_transaction:
+            connection.execute("ROLLBACK")
+
+
+def read_meta(connection: apsw.Connection) -> dict[str, Any]:
+    """Return the content of the meta table."""
+    return dict(connection.execute("SELECT key, value FROM meta"))
 
 
 def meta_digest(meta: dict[str, Any]) -> bytes:

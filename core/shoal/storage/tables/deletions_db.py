@@ -227,7 +227,5 @@ def last_removed(connection: apsw.Connection, kind: Kind, name: str) -> int:
 
     With `kind` "any" and an empty `name`, all removed events are considered.
     """
-    found = connection.execute(
-        "SELECT position FROM removed WHERE kind = ? AND name = ?", (kind, name)
-    ).fetchone()
-    return 0 if found is None else int(found[0])
+    sql = "SELECT position FROM removed WHERE kind = ? AND name = ?"
+    return int(connection.execute(sql, (kind, name)).get or 0)

@@ -183,8 +183,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {1: Schemas(1, 2), 2: Schemas(2, 4), 3: 
 
 def schema_of(connection: apsw.Connection) -> int:
     """Return the file's migration count. Many reads need it, so this uses a cached statement instead of `pragma()`."""
-    (number,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
-    return int(number)
+    return int(connection.execute("PRAGMA user_version").get)
 
 
 def level_of_catalog(schema: int) -> int:
@@ -198,7 +197,7 @@ def migrate(
     connection: apsw.Connection, migrations: tuple[str, ...], name: str, through: int | None = None
 ) -> None:
     """Apply the missing migrations up to `through` (None: all). Raises StorageError for a later release's file."""
-    (done,) = connection.execute("PRAGMA user_version").fetchone() or (0,)
+    done = schema_of(connection)
     if done > len(migrations):
         raise StorageError(
             f"{name}: written by a later release (schema {done}, but this release supports up to {len(migrations)}). "

@@ -11,6 +11,7 @@ from typing import Final
 
 import apsw
 
+from shoal.storage.tables.database import used_bytes
 from shoal.storage.tables.deletions_db import has_deletions
 from shoal.store.common.ports import Surplus
 
@@ -73,12 +74,9 @@ def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, 
     """Find the first version from `low` to `high` with `epoch_us` >= `since_us`, by binary search."""
     while low < high:
         middle = (low + high) // 2
-        epochs: list[tuple[int]] = [
-            *connection.execute(
-                "SELECT epoch_us FROM event WHERE stream = ? AND version = ?", (stream, middle)
-            )
-        ]
-        if epochs and epochs[0][0] < since_us:
+        sql = "SELECT epoch_us FROM event WHERE stream = ? AND version = ?"
+        epoch_us = connection.execute(sql, (stream, middle)).get
+        if epoch_us is not None and epoch_us < since_us:
             low = middle + 1
         else:
             high = middle
@@ -132,6 +130,4 @@ class _Sizes:
 
 def _average(connection: apsw.Connection) -> float:
     """Return the average size of an event: the file's used bytes divided by its number of events."""
-    (events,) = connection.execute("SELECT sum(events) FROM type").fetchone() or (None,)
-    pages = int(connection.pragma("page_count")) - int(connection.pragma("freelist_count"))
-    return pages * int(connection.pragma("page_size")) / max(1, int(events or 0))
+    return used_bytes(connection) / max(1, int(connection.execute("SELECT total(events) FROM type").get))

@@ -116,7 +116,7 @@ def _known(connection: apsw.Connection) -> tuple[int, int] | None:
     """Return the first and the last block number in the time index, which has no gaps, or None if it is empty."""
     first, last = connection.execute(
         "SELECT (SELECT min(block) FROM clock_block), (SELECT max(block) FROM clock_block)"
-    ).fetchone() or (None, None)
+    ).get
     return None if first is None or last is None else (int(first), int(last))
 
 

@@ -6,6 +6,7 @@ are appended meanwhile are left to the next verification.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -17,10 +18,11 @@ from shoal.accel.hash import xxh3_64
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import EPOCH_US, POSITION, TAGS
+from shoal.storage.tables.database import meta_digest, read_meta, read_transaction
 from shoal.storage.tables.deletions_db import deletion_table, has_deletions
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
 from shoal.storage.tables.related_index import has_related, index_keys, missing_from_index, unindexed_through
-from shoal.storage.tables.schema import STORE_MIGRATIONS, SUBSCRIPTIONS_SINCE
+from shoal.storage.tables.schema import STORE_MIGRATIONS, SUBSCRIPTIONS_SINCE, schema_of
 from shoal.storage.tables.subscriptions_db import PARKED_COLUMNS, SUBSCRIPTION_COLUMNS, state_of
 from shoal.storage.tables.time_index import BLOCK, COMPARED_BLOCKS, has_times
 
@@ -122,17 +124,18 @@ class StoreVerifier:
     @contextmanager
     def _snapshot(self) -> Iterator[Callable[..., Any]]:
         self._pause()
-        self._connection.execute("BEGIN")
-        try:
+        with read_transaction(self._connection):
             yield self._connection.execute
-        finally:
-            self._connection.execute("ROLLBACK")
 
-    def _slices(self, sql: str, first: tuple[Any, ...], keys: int) -> Iterator[list[tuple[Any, ...]]]:
+    def _rows(self, sql: str, *first: Any) -> Iterator[tuple[Any, ...]]:
+        """Yield the rows of `_slices` one by one."""
+        return itertools.chain.from_iterable(self._slices(sql, *first))
+
+    def _slices(self, sql: str, *first: Any) -> Iterator[list[tuple[Any, ...]]]:
         """Yield the rows of `sql` in slices, using keyset pagination.
 
-        `sql` takes the key to continue after, and then a row limit. `keys` is the number of leading columns that form
-        the key, and `first` is the key to start after.
+        `sql` takes the key to continue after, and then a row limit. Its leading columns are the key, and `first` is the
+        key to start after.
         """
         after = first
         while True:
@@ -141,7 +144,7 @@ class StoreVerifier:
             yield rows
             if len(rows) < SLICE_ROWS:
                 return
-            after = rows[-1][:keys]
+            after = rows[-1][: len(first)]
 
     # -- parts -----------------------------------------------------------------------------------
 
@@ -157,14 +160,13 @@ class StoreVerifier:
             f"(SELECT chain FROM {self._deletion} d WHERE d.stream = s.id AND d.version = s.version)) "
             "FROM stream s WHERE s.id > ? ORDER BY s.id LIMIT ?"
         )
-        for rows in self._slices(sql, (-1,), 1):
-            for _, name, version, visible_from, tombstoned, chain, digest, last in rows:
-                self._found.streams += 1
-                place = f"{self._where}, stream {name!r}"
-                if stream_digest(name, version, visible_from, tombstoned, chain) != digest:
-                    self._found.add(place, "the stream's head is not what was stored")
-                if not tombstoned and version >= 0 and last != chain:
-                    self._found.add(place, f"its last event, version {version}, is missing or changed")
+        for _, name, version, visible_from, tombstoned, chain, digest, last in self._rows(sql, -1):
+            self._found.streams += 1
+            place = f"{self._where}, stream {name!r}"
+            if stream_digest(name, version, visible_from, tombstoned, chain) != digest:
+                self._found.add(place, "the stream's head is not what was stored")
+            if not tombstoned and version >= 0 and last != chain:
+                self._found.add(place, f"its last event, version {version}, is missing or changed")
 
     def _deletions(self) -> None:
         if not has_deletions(self._connection):
@@ -173,20 +175,18 @@ class StoreVerifier:
             "SELECT d.*, (SELECT name FROM stream WHERE id = d.stream) FROM deletion d "
             "WHERE d.stream > ? ORDER BY d.stream LIMIT ?"
         )
-        for rows in self._slices(sql, (-1,), 1):
-            for *fields, digest, name in rows:
-                if row_digest(fields) != digest:
-                    self._found.add(f"{self._where}, stream {name!r}", "its deletion is not what was stored")
+        for *fields, digest, name in self._rows(sql, -1):
+            if row_digest(fields) != digest:
+                self._found.add(f"{self._where}, stream {name!r}", "its deletion is not what was stored")
 
         marks = (
             "SELECT kind, name, position, digest FROM removed WHERE (kind, name) > (?, ?) "
             "ORDER BY kind, name LIMIT ?"
         )
-        for rows in self._slices(marks, ("", ""), 2):
-            for kind, name, position, digest in rows:
-                if row_digest((kind, name, position)) != digest:
-                    place = f"{self._where}, {kind} {name!r}"
-                    self._found.add(place, "the last removed position is not what was stored")
+        for kind, name, position, digest in self._rows(marks, "", ""):
+            if row_digest((kind, name, position)) != digest:
+                place = f"{self._where}, {kind} {name!r}"
+                self._found.add(place, "the last removed position is not what was stored")
 
     def _snapshots(self) -> None:
         after: tuple[Any, ...] = ("", -1)
@@ -209,13 +209,10 @@ class StoreVerifier:
             ("tag", "SELECT count(*) FROM tagged x WHERE x.tag = n.id"),
         ):
             sql = f"SELECT id, name, events, ({counted}) FROM {table} n WHERE id > ? ORDER BY id LIMIT ?"  # noqa: S608
-            for rows in self._slices(sql, (-1,), 1):
-                for _, name, kept, real in rows:
-                    if kept != real:
-                        place = f"{self._where}, {table} {name!r}"
-                        self._found.add(
-                            place, f"{real} events have this {table}, but the stored count is {kept}"
-                        )
+            for _, name, kept, real in self._rows(sql, -1):
+                if kept != real:
+                    place = f"{self._where}, {table} {name!r}"
+                    self._found.add(place, f"{real} events have this {table}, but the stored count is {kept}")
 
     def _positions(self) -> None:
         with self._snapshot() as execute:
@@ -231,14 +228,11 @@ class StoreVerifier:
         if removable:
             # Skip the check for gaps, because removing events legitimately leaves gaps in the positions.
             return
-        expected = 0
         sql = "SELECT position FROM event WHERE position > ? ORDER BY position LIMIT ?"
-        for rows in self._slices(sql, (0,), 1):
-            for (position,) in rows:
-                expected += 1
-                if position != expected:
-                    self._found.add(f"{self._where}, position {position}", "the previous position is missing")
-                    return
+        for expected, (position,) in enumerate(self._rows(sql, 0), start=1):
+            if position != expected:
+                self._found.add(f"{self._where}, position {position}", "the previous position is missing")
+                return
 
     def _events(self) -> None:
         number, previous, expected = -1, GENESIS, 0
@@ -251,36 +245,24 @@ class StoreVerifier:
             f"LEFT JOIN {self._deletion} d ON d.stream = e.stream "
             "WHERE (e.stream, e.version) > (?, ?) ORDER BY e.stream, e.version LIMIT ?"
         )
-        for rows in self._slices(sql, (-1, -1), 2):
-            for (
-                stream,
-                version,
-                name,
-                *fields,
-                own_id,
-                reading,
-                chain,
-                tombstoned,
-                occurred,
-                deleted,
-                base,
-            ) in rows:
-                if tombstoned or (deleted is not None and version <= deleted):
-                    continue  # the event is deleted, but its row has not been removed yet
-                if stream != number:
-                    number, previous, expected = stream, GENESIS, 0
-                if deleted is not None and expected <= deleted:
-                    previous, expected = base, deleted + 1
-                place = f"{self._where}, stream {name!r}, version {version}"
-                if version != expected:
-                    self._found.add(place, f"version {expected} is missing before it")
-                row = (name, version, *fields)
-                reading_us = row[EPOCH_US] if reading is None else reading
-                if link(previous, row, bool(own_id), reading_us, occurred) != chain:
-                    self._found.add(place, "the event is not what was stored")
-                self._sum_tags(row[POSITION], _tags_of(row[TAGS]))
-                previous, expected = chain, version + 1
-                self._found.events += 1
+        for stream, version, name, *rest in self._rows(sql, -1, -1):
+            *fields, own_id, reading, chain, tombstoned, occurred, deleted, base = rest
+            if tombstoned or (deleted is not None and version <= deleted):
+                continue  # the event is deleted, but its row has not been removed yet
+            if stream != number:
+                number, previous, expected = stream, GENESIS, 0
+            if deleted is not None and expected <= deleted:
+                previous, expected = base, deleted + 1
+            place = f"{self._where}, stream {name!r}, version {version}"
+            if version != expected:
+                self._found.add(place, f"version {expected} is missing before it")
+            row = (name, version, *fields)
+            reading_us = row[EPOCH_US] if reading is None else reading
+            if link(previous, row, bool(own_id), reading_us, occurred) != chain:
+                self._found.add(place, "the event is not what was stored")
+            self._sum_tags(row[POSITION], _tags_of(row[TAGS]))
+            previous, expected = chain, version + 1
+            self._found.events += 1
 
     def _times(self) -> None:
         """Check that the time index covers every event's time. A query by time would miss an uncovered event."""
@@ -307,17 +289,16 @@ class StoreVerifier:
             "SELECT x.tag, x.position, g.name FROM tagged x LEFT JOIN tag g ON g.id = x.tag "
             "WHERE (x.tag, x.position) > (?, ?) ORDER BY x.tag, x.position LIMIT ?"
         )
-        for rows in self._slices(sql, (-1, -1), 2):
-            for _, position, name in rows:
-                if position <= self._head:
-                    total = total + _pair_hash(name, position) & _SUMS
+        for _, position, name in self._rows(sql, -1, -1):
+            if position <= self._head:
+                total = total + _pair_hash(name, position) & _SUMS
         if total != self._tag_sum:
             self._find_wrong_tags()
 
     def _find_wrong_tags(self) -> None:
         """Report each (tag, position) pair that is in the events but not in the tag index, or the reverse."""
         events = "SELECT e.position, e.tags FROM event e WHERE e.position > ? AND e.tags IS NOT NULL ORDER BY 1 LIMIT ?"
-        for rows in self._slices(events, (0,), 1):
+        for rows in self._slices(events, 0):
             with self._snapshot() as execute:
                 for position, raw in rows:
                     indexed = "SELECT 1 FROM tagged WHERE position = ? AND tag = (SELECT id FROM tag WHERE name = ?)"
@@ -332,10 +313,9 @@ class StoreVerifier:
             "LEFT JOIN event e ON e.position = x.position "
             "WHERE (x.tag, x.position) > (?, ?) ORDER BY x.tag, x.position LIMIT ?"
         )
-        for rows in self._slices(index, (-1, -1), 2):
-            for _, position, name, raw, there in rows:
-                if there is None or name not in _tags_of(raw):
-                    self._wrong_tag(position)
+        for _, position, name, raw, there in self._rows(index, -1, -1):
+            if there is None or name not in _tags_of(raw):
+                self._wrong_tag(position)
 
     def _wrong_tag(self, position: int) -> None:
         place = f"{self._where}, position {position}"
@@ -362,19 +342,14 @@ class StoreVerifier:
             "SELECT r.id, r.position, e.metadata, e.metadata_type FROM related r "
             "LEFT JOIN event e ON e.position = r.position WHERE (r.id, r.position) > (?, ?) ORDER BY 1, 2 LIMIT ?"
         )
-        for rows in self._slices(sql, (b"", -1), 2):
-            for key, position, metadata, media_type in rows:
-                if key not in index_keys(metadata, media_type):
-                    self._found.add(f"{self._where}, position {position}", wrong)
-
-    def _has_subscriptions(self) -> bool:
-        """Whether the subscription tables exist. An earlier release's file lacks them until a node opens it."""
-        with self._snapshot() as execute:
-            (schema,) = execute("PRAGMA user_version").fetchone()
-        return int(schema) >= SUBSCRIPTIONS_SINCE
+        for key, position, metadata, media_type in self._rows(sql, b"", -1):
+            if key not in index_keys(metadata, media_type):
+                self._found.add(f"{self._where}, position {position}", wrong)
 
     def _subscriptions(self) -> None:
-        if not self._has_subscriptions():
+        if (
+            schema_of(self._connection) < SUBSCRIPTIONS_SINCE
+        ):  # an earlier release's file that no node has opened
             return
         # The constant 0 in the key lets paging start at ("", -1), so that a row whose name was corrupted to "" is read
         # too.
@@ -382,14 +357,13 @@ class StoreVerifier:
             f"SELECT name, 0, {SUBSCRIPTION_COLUMNS}, digest, {_STORED_HEAD} FROM subscription "  # noqa: S608 - constants
             "WHERE (name, 0) > (?, ?) ORDER BY name LIMIT ?"
         )
-        for rows in self._slices(sql, ("", -1), 2):
-            for name, _, *fields, digest, head in rows:
-                self._found.subscriptions += 1
-                place = f"{self._where}, subscription {name!r}"
-                if row_digest(fields) != digest:
-                    self._found.add(place, "it is not what was stored")
-                else:
-                    self._check_settled(place, state_of(fields), head)
+        for name, _, *fields, digest, head in self._rows(sql, "", -1):
+            self._found.subscriptions += 1
+            place = f"{self._where}, subscription {name!r}"
+            if row_digest(fields) != digest:
+                self._found.add(place, "it is not what was stored")
+            else:
+                self._check_settled(place, state_of(fields), head)
 
     def _check_settled(self, place: str, state: SubscriptionState, head: int) -> None:
         if state.checkpoint > head:
@@ -401,22 +375,21 @@ class StoreVerifier:
             before = position
 
     def _parked(self) -> None:
-        if not self._has_subscriptions():
+        if schema_of(self._connection) < SUBSCRIPTIONS_SINCE:
             return
         sql = (
             f"SELECT {PARKED_COLUMNS}, digest, {_STORED_HEAD}, "  # noqa: S608 - constants
             "EXISTS (SELECT 1 FROM subscription WHERE name = p.subscription) FROM parked p "
             "WHERE (subscription, position) > (?, ?) ORDER BY subscription, position LIMIT ?"
         )
-        for rows in self._slices(sql, ("", -1), 2):
-            for name, position, *fields, digest, head, owned in rows:
-                place = f"{self._where}, subscription {name!r}, parked position {position}"
-                if row_digest((name, position, *fields)) != digest:
-                    self._found.add(place, "it is not what was stored")
-                if not owned:
-                    self._found.add(place, "there is no such subscription")
-                if not 0 < position <= head:
-                    self._found.add(place, f"there is no such event: the head says {head}")
+        for name, position, *fields, digest, head, owned in self._rows(sql, "", -1):
+            place = f"{self._where}, subscription {name!r}, parked position {position}"
+            if row_digest((name, position, *fields)) != digest:
+                self._found.add(place, "it is not what was stored")
+            if not owned:
+                self._found.add(place, "there is no such subscription")
+            if not 0 < position <= head:
+                self._found.add(place, f"there is no such event: the head says {head}")
 
 
 def check_structure(connection: apsw.Connection, where: str, found: Verification, schema: int) -> None:
@@ -424,21 +397,19 @@ def check_structure(connection: apsw.Connection, where: str, found: Verification
     for (line,) in connection.execute("PRAGMA integrity_check(100)"):
         if line != "ok":
             found.add(where, f"SQLite: {line}")
-    for (version,) in connection.execute("PRAGMA user_version"):
-        if version > schema:
-            found.add(where, f"the file has schema {version}, but this release supports up to {schema}")
+    if (version := schema_of(connection)) > schema:
+        found.add(where, f"the file has schema {version}, but this release supports up to {schema}")
 
 
 def check_meta(connection: apsw.Connection, where: str, found: Verification) -> None:
     """Check the digest of the meta table."""
-    meta = dict(connection.execute("SELECT key, value FROM meta"))
-    digest = meta.pop("digest", None)
-    if meta and digest != row_digest(sorted(meta.items())):
+    meta = read_meta(connection)
+    if meta.keys() - {"digest"} and meta.get("digest") != meta_digest(meta):
         found.add(where, "the meta table does not match its digest")
 
 
 def _head(connection: apsw.Connection) -> int:
-    return int(dict(connection.execute("SELECT key, value FROM meta")).get("position", 0))
+    return int(read_meta(connection).get("position", 0))
 
 
 def _tags_of(raw: bytes | None) -> set[str]:

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from shoal.export_file import DamagedFile, Header, Reader, Writer
-from shoal.storage.disk.files import Files
+from shoal.storage.disk.files import Files, sync_file
 from shoal.store.common.archives import Archived
 from shoal.system.ownership import if_supported
 from shoal.types import Event
@@ -171,11 +171,7 @@ class ArchiveDirectory:
                 self._files.unlink(unfinished)
             raise
         # FAT keeps a file's size in its directory entry, which only a sync of the renamed file is sure to write.
-        descriptor = self._files.open(file.path)
-        try:
-            self._files.sync_data(descriptor)
-        finally:
-            self._files.close(descriptor)
+        sync_file(self._files, file.path)
 
     def _remove(self, path: Path) -> None:
         with suppress(FileNotFoundError):

@@ -45,8 +45,7 @@ IDENTITY_KEYS = ("cluster_id", "incarnation", "digest")
 MEMBERS_KEYS = ("configuration", "configuration_index", TOKENS)
 """Keys of the catalogue's meta table that store the cluster's members and access tokens. Backups omit these keys."""
 
-_encode = msgspec.msgpack.Encoder().encode
-encode_row = _encode
+_encode = encode_row = msgspec.msgpack.Encoder().encode
 
 
 class StoreAt(msgspec.Struct, frozen=True, array_like=True):
@@ -241,28 +240,12 @@ def rows_of(
     yield from connection.execute(sql, tuple(without))
 
 
-class TableDigest:
-    """Computes a SHA-256 digest over a sequence of rows."""
-
-    def __init__(self) -> None:
-        self._sum = sha256()
-
-    def add(self, encoded: bytes) -> None:
-        """Add a row that was encoded with `encode_row`."""
-        self._sum.update(encoded)
-
-    @property
-    def value(self) -> bytes:
-        """The digest of the rows added so far."""
-        return self._sum.digest()
-
-
 def digest_of(connection: apsw.Connection, table: str) -> bytes:
     """Return the digest of a table's stored rows."""
-    digest = TableDigest()
+    digest = sha256()
     for row in rows_of(connection, table):
-        digest.add(_encode(row))
-    return digest.value
+        digest.update(encode_row(row))
+    return digest.digest()
 
 
 def whole_digest(state: TransferState, ends: Sequence[TableEnd]) -> bytes:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from shoal.errors import StorageError, TooBusy
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.raft.log import Configuration
 from shoal.storage.engine.engine import Engine
-from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.database import file_bytes, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import SCHEMAS
 from shoal.storage.transfer.chunk_format import (
@@ -33,7 +34,6 @@ from shoal.storage.transfer.chunk_format import (
     Manifest,
     Rows,
     StoreAt,
-    TableDigest,
     TableEnd,
     TransferState,
     decode_cursor,
@@ -75,12 +75,13 @@ class Exporter:
         """Plan the transfer from the receiver's cursor. Raises TransferRefused if the cursor is invalid."""
         there = decode_cursor(cursor)
         catalog = self._connection(self._engine.catalog.path)
-        meta = dict(catalog.execute("SELECT key, value FROM meta"))
-        stores = [self._plan(*found, there) for found in self._stores()]
+        meta = read_meta(catalog)
+        listed: list[Any] = catalog.execute("SELECT name, created_index FROM store ORDER BY name").fetchall()
+        stores = [self._plan(name, created_index, there) for name, created_index in listed]
         self._sent = {store.key: store.after for store in stores}
         self._marks = {store.key: there[store.key].mark for store in stores if store.after}
         identity = self._engine.identity
-        configuration, configuration_index = self._configuration(meta)
+        configuration, configuration_index = _configuration(meta, anonymous=self._anonymous)
         self._manifest = Manifest(
             FORMAT,
             "" if self._anonymous else identity.cluster_id,
@@ -89,7 +90,7 @@ class Exporter:
             int(meta.get("applied_term", 0)),
             configuration,
             SCHEMAS[self._engine.file_level],
-            _size(catalog),
+            file_bytes(catalog),
             tuple(stores),
             configuration_index,
         )
@@ -113,19 +114,14 @@ class Exporter:
         Raises StorageError if a database has uncommitted changes, and TooBusy if a schema has changed since `begin`.
         """
         engine = self._engine
-        if engine.oldest_committed != engine.applied_index:
-            raise StorageError("commit first: the databases are not all at the same entry")
+        state = committed_state(engine, anonymous=self._anonymous)
         if SCHEMAS[engine.file_level] != self.manifest.schemas:
             raise TooBusy("a later feature level was confirmed while the databases were read: begin again")
-        stores = tuple(StoreAt(name, index) for name, index in sorted(engine.created.items()))
-        self._held_files = {store.key: self._file(store) for store in stores}
+        self._held_files = {store.key: self._file(store) for store in state.stores}
         self._held_files[_CATALOG] = engine.catalog.path
         for path in self._held_files.values():
-            connection = self._connection(path)
-            connection.execute("BEGIN")
-            connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
-        configuration, index = self._configuration(engine.catalog.meta)
-        self._state = TransferState(engine.applied_index, engine.applied_term, configuration, index, stores)
+            pin(self._connection(path))
+        self._state = state
 
     def rest(self) -> Iterator[bytes]:
         """Yield the chunks of the state that `hold` pinned. Raises TooBusy if a WAL grows too large meanwhile."""
@@ -138,7 +134,7 @@ class Exporter:
                 self._check_wal_size(path)
                 yield chunk
             yield from self._tables(path, store.name, ends)
-            self._release(path)
+            self._connections.pop(path).close()
         yield from self._tables(self._held_files[_CATALOG], CATALOG_STORE, ends)
         self.close()
         yield self._writer.write(End(whole_digest(state, ends)))
@@ -175,10 +171,6 @@ class Exporter:
 
     # -- parts -----------------------------------------------------------------------------------
 
-    def _stores(self) -> list[tuple[str, int]]:
-        catalog = self._connection(self._engine.catalog.path)
-        return list(catalog.execute("SELECT name, created_index FROM store ORDER BY name"))
-
     def _plan(self, name: str, created_index: int, there: dict[tuple[str, int], StoreAt]) -> StoreAt:
         """Choose the position at which a store's transfer starts.
 
@@ -188,7 +180,7 @@ class Exporter:
         had = there.get((name, created_index), StoreAt(name, created_index))
         row = connection.execute("SELECT * FROM event WHERE position = ?", (had.after,)).fetchone()
         after = had.after if row is None or mark_of(row) == had.mark else 0
-        return StoreAt(name, created_index, after, size_bytes=_size(connection))
+        return StoreAt(name, created_index, after, size_bytes=file_bytes(connection))
 
     def _events_of(self, store: StoreAt) -> Iterator[tuple[int, bytes]]:
         """Yield each chunk with its event count, until no committed events remain."""
@@ -209,7 +201,7 @@ class Exporter:
         connection = self._connection(path)
         left_out = (*IDENTITY_KEYS, *MEMBERS_KEYS) if self._anonymous else IDENTITY_KEYS
         for table in other_tables(connection):
-            digest = TableDigest()
+            digest = sha256()
             found = rows_of(connection, table, left_out)
             if self._anonymous and table == "snapshot":
                 found = map(_without_secrets, found)
@@ -218,31 +210,20 @@ class Exporter:
                 if not rows:
                     break
                 for row in rows:
-                    digest.add(bytes(row))
+                    digest.update(bytes(row))
                 self._check_wal_size(path)
                 yield self._writer.write(Rows(store, table, rows))
-            ends.append(TableEnd(store, table, digest.value))
+            ends.append(TableEnd(store, table, digest.digest()))
             yield self._writer.write(ends[-1])
 
     def _check_wal_size(self, path: Path) -> None:
         limit = self._engine.settings.wal_limit_bytes
-        wal = path.with_name(path.name + "-wal")
-        if wal.exists() and wal.stat().st_size > limit:
+        if wal_bytes(path) > limit:
             self.close()
             raise TooBusy(
                 f"{path.name} has grown by more than {limit:,} bytes while a Raft snapshot of it was read; "
                 "the receiver resumes from its cursor"
             )
-
-    def _configuration(self, meta: dict[str, Any]) -> tuple[Configuration, int]:
-        """Return the last applied Raft configuration and its index, or an empty configuration and 0."""
-        stored = meta.get("configuration")
-        if stored is None:
-            return Configuration(), 0
-        configuration = msgspec.msgpack.decode(stored, type=Configuration)
-        if self._anonymous:
-            configuration = msgspec.structs.replace(configuration, members=(), retired_keys=b"")
-        return configuration, int(meta["configuration_index"])
 
     def _file(self, store: StoreAt) -> Path:
         """Return the path of the store's database file. Once `hold` has run, return the path that it recorded."""
@@ -256,8 +237,31 @@ class Exporter:
             )
         return found
 
-    def _release(self, path: Path) -> None:
-        self._connections.pop(path).close()
+
+def committed_state(engine: Engine, *, anonymous: bool = False) -> TransferState:
+    """Describe what the databases have just committed. Raises StorageError if one has uncommitted changes."""
+    if engine.oldest_applied != engine.applied_index:
+        raise StorageError("commit first: the databases are not all at the same entry")
+    configuration, index = _configuration(engine.catalog.meta, anonymous=anonymous)
+    stores = tuple(StoreAt(*key) for key in sorted(engine.created.items()))
+    return TransferState(engine.applied_index, engine.applied_term, configuration, index, stores)
+
+
+def pin(connection: apsw.Connection) -> None:
+    """Open a read transaction, so that the connection sees the current commit until it is closed."""
+    connection.execute("BEGIN")
+    connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
+
+
+def _configuration(meta: dict[str, Any], *, anonymous: bool) -> tuple[Configuration, int]:
+    """Return the last applied Raft configuration and its index, or an empty configuration and 0."""
+    stored = meta.get("configuration")
+    if stored is None:
+        return Configuration(), 0
+    configuration = msgspec.msgpack.decode(stored, type=Configuration)
+    if anonymous:
+        configuration = msgspec.structs.replace(configuration, members=(), retired_keys=b"")
+    return configuration, int(meta["configuration_index"])
 
 
 def _without_secrets(row: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -284,7 +288,3 @@ def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[tuple[Any, ...] | None, l
         if size >= CHUNK_BYTES - 512:
             break
     return row, rows
-
-
-def _size(connection: apsw.Connection) -> int:
-    return int(connection.pragma("page_count")) * int(connection.pragma("page_size"))

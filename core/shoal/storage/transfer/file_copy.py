@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Any, Final
 
 import apsw
-import msgspec
 
-from shoal.errors import DatabaseCorrupt, DiskFull, ShuttingDown, StorageError
+from shoal.errors import DatabaseCorrupt, DiskFull, ShuttingDown
 from shoal.raft.log import Configuration
 from shoal.storage.engine.engine import CATALOG, Engine, store_file
-from shoal.storage.tables.database import meta_digest, open_connection
+from shoal.storage.tables.database import file_bytes, meta_digest, open_connection, read_meta
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta, check_structure
-from shoal.storage.transfer.chunk_format import IDENTITY_KEYS, StoreAt, TransferState
+from shoal.storage.transfer.chunk_format import IDENTITY_KEYS, TransferState
+from shoal.storage.transfer.exporter import committed_state, pin
 
 CACHE_BYTES: Final = 2 * 1024 * 1024
 STEP_PAGES: Final = 2_048
@@ -41,30 +41,19 @@ class FileCopy:
     def pin(self) -> None:
         """Open a read transaction on every database. Must run on the writer thread, directly after a commit."""
         engine = self._engine
-        if engine.oldest_committed != engine.applied_index:
-            raise StorageError("commit first: the databases are not all at the same entry")
+        self.state = committed_state(engine)
         engine.pinned = True
         for database in engine.databases():
             source = open_connection(database.path, cache_bytes=0, vfs=engine.settings.vfs, read_only=True)
             self._sources[database.path.name] = source
-            source.execute("BEGIN")
-            source.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
-        meta = engine.catalog.meta
-        stored = meta.get("configuration")
-        self.state = TransferState(
-            engine.applied_index,
-            engine.applied_term,
-            Configuration() if stored is None else msgspec.msgpack.decode(stored, type=Configuration),
-            int(meta.get("configuration_index", 0)),
-            tuple(StoreAt(name, index) for name, index in sorted(engine.created.items())),
-        )
+            pin(source)
 
     def write(self, directory: Path, spare_bytes: Callable[[], int]) -> None:
         """Write the files into the empty `directory`, and verify every row of them. Blocks.
 
         `spare_bytes` returns the disk space that appends do not need. Raises DiskFull, DatabaseCorrupt, ShuttingDown.
         """
-        needed = sum(each.pragma("page_count") * each.pragma("page_size") for each in self._sources.values())
+        needed = sum(map(file_bytes, self._sources.values()))
         full = DiskFull(
             f"a temporary copy of the databases needs {needed:,} bytes in {directory}: free some space"
         )
@@ -121,7 +110,7 @@ def file_names(state: TransferState) -> list[str]:
 def remove_identity(path: Path, added: Mapping[str, Any] | None = None) -> None:
     """Remove the node's identity from the meta table of a closed database, and put the `added` values there."""
     with closing(open_connection(path, cache_bytes=0)) as connection, connection:
-        stored = connection.execute("SELECT key, value FROM meta")
+        stored = read_meta(connection).items()
         meta = {key: value for key, value in stored if key not in IDENTITY_KEYS} | dict(added or {})
         meta["digest"] = meta_digest(meta)
         connection.execute("DELETE FROM meta")

@@ -12,10 +12,10 @@ from shoal.model.machine.machine import StoreState
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.storage.engine.engine import CHECKPOINT_BYTES
 from shoal.storage.queries.queries import head
-from shoal.storage.tables.database import meta_digest, open_connection
+from shoal.storage.tables.database import meta_digest, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.deletions_db import has_deletions, keep_ids
 from shoal.storage.tables.related_index import begin_backlog, has_backlog, has_related, index_older
-from shoal.storage.tables.schema import migrate
+from shoal.storage.tables.schema import migrate, schema_of
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
 from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, other_tables, refused
 
@@ -47,12 +47,12 @@ class Incoming:
     @property
     def schema(self) -> int:
         """The number of migrations applied to the file."""
-        return int(self.connection.pragma("user_version"))
+        return schema_of(self.connection)
 
     @property
     def applied(self) -> tuple[int, int]:
         """The index and term of the last entry that the file reflects."""
-        meta = self._meta()
+        meta = read_meta(self.connection)
         return int(meta.get("applied_index", 0)), int(meta.get("applied_term", 0))
 
     def clear(self) -> None:
@@ -92,14 +92,11 @@ class Incoming:
         """Write this node's cluster id and data directory id (`incarnation`), which the sender omits."""
         self._begin()
         own = {"cluster_id": cluster_id, "incarnation": incarnation.hex()}
-        digest = meta_digest({**self._meta(), **own})
+        digest = meta_digest({**read_meta(self.connection), **own})
         self.connection.executemany(
             "INSERT OR REPLACE INTO meta VALUES (?, ?)", [*own.items(), ("digest", digest)]
         )
         self.commit()
-
-    def _meta(self) -> dict[str, Any]:
-        return dict(self.connection.execute("SELECT key, value FROM meta"))
 
     def verify(self, found: Verification) -> None:
         """Verify the file, and add any problems to `found`."""
@@ -113,8 +110,7 @@ class Incoming:
         """Commit the open transaction, and checkpoint the WAL if it has grown large."""
         if self.connection.in_transaction:
             self.connection.execute("COMMIT")
-        wal = self.path.with_name(self.path.name + "-wal")
-        if wal.exists() and wal.stat().st_size >= CHECKPOINT_BYTES:
+        if wal_bytes(self.path) >= CHECKPOINT_BYTES:
             self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
 
     def rollback(self) -> None:
@@ -216,9 +212,14 @@ class IncomingStore(Incoming):
         execute("UPDATE tag SET events = (SELECT count(*) FROM tagged WHERE tag = tag.id)")
         self.commit()
 
+    def _commit_step(self) -> None:
+        """Commit a part of `derive`, to limit the size of the WAL. After a crash, `derive` starts over."""
+        self.commit()
+        self._begin()
+
     def _remove_deleted(self) -> None:
         """Remove the received events that the sender deleted during the transfer, and record their ids as deleted."""
-        meta = self._meta()
+        meta = read_meta(self.connection)
         state = StoreState(0, int(meta.get("epoch_us", 0)), int(meta.get("deleted_ids", 0)))
         execute = self.connection.execute
         with_rows = "SELECT 1 FROM event e WHERE e.stream = d.stream AND e.version <= d.version"
@@ -228,16 +229,14 @@ class IncomingStore(Incoming):
         ).fetchall()
         for number, through, name in streams:
             deleted = head(self.connection, name)
-            sql = "SELECT version FROM event WHERE stream = ? AND version <= ? ORDER BY version LIMIT ?"
-            while True:
-                rows: list[Any] = execute(sql, (number, through, SLICE_ROWS)).fetchall()
-                if not rows:
-                    break
-                (last,) = rows[-1]
+            sql = (
+                "SELECT max(version) FROM "
+                "(SELECT version FROM event WHERE stream = ? AND version <= ? ORDER BY version LIMIT ?)"
+            )
+            while (last := execute(sql, (number, through, SLICE_ROWS)).get) is not None:
                 keep_ids(self.connection, number, deleted, state, last)
                 execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, last))
-                self.commit()  # Committing limits the size of the WAL. After a crash, this step starts over.
-                self._begin()
+                self._commit_step()
 
     def verify(self, found: Verification) -> None:
         """Verify the chains, digests, tags and counts, and add any problems to `found`."""
@@ -248,8 +247,7 @@ class IncomingStore(Incoming):
         begin_backlog(self.connection)
         while has_backlog(self.connection):
             index_older(self.connection)
-            self.commit()  # Committing limits the size of the WAL. After a crash, this step starts over.
-            self._begin()
+            self._commit_step()
 
     def _index_tags(self) -> None:
         execute = self.connection.execute
@@ -263,5 +261,4 @@ class IncomingStore(Incoming):
             pairs = [(numbers.get(tag), position) for position, raw in rows for tag in set(decode_tags(raw))]
             self.connection.executemany("INSERT INTO tagged VALUES (?, ?)", pairs)
             after, _ = rows[-1]
-            self.commit()  # Committing limits the size of the WAL. After a crash, this step starts over.
-            self._begin()
+            self._commit_step()

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from pathlib import Path
 
 import apsw
 
 from shoal.config import valid_store_name
 from shoal.errors import StorageError
-from shoal.storage.disk.files import Files
+from shoal.storage.disk.files import Files, sync_file
 from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.generation import Places, next_generation
-from shoal.storage.engine.engine import CATALOG, CHECKPOINT_BYTES, store_file
+from shoal.storage.engine.engine import CATALOG, CHECKPOINT_BYTES, remove_database, store_file
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS
 from shoal.storage.transfer.chunk_format import CATALOG_STORE, Manifest, StoreAt, refused
 from shoal.storage.transfer.incoming_database import Incoming, IncomingCatalog, IncomingStore
@@ -74,7 +75,7 @@ class IncomingGeneration:
             self._catalog.migrate(CATALOG_MIGRATIONS[:catalog_schema])
             for store in self.stores.values():
                 store.migrate(STORE_MIGRATIONS[:store_schema])
-        if self._catalog is None:
+        else:
             self._files.mkdir(self.directory)
             self._catalog = self._open_catalog(catalog_schema)
         for plan in manifest.stores:
@@ -101,12 +102,9 @@ class IncomingGeneration:
 
     def remove_store(self, key: StoreKey) -> None:
         """Remove a store that was dropped during the transfer."""
-        path = self.path_of(key)
         self.catalog.remove_store(*key)
         self.stores.pop(key).close()
-        for name in self._files.names(path.parent):
-            if name.startswith(path.name):
-                self._files.unlink(path.parent / name)
+        remove_database(self._files, self.path_of(key))
 
     def store(self, key: StoreKey) -> IncomingStore:
         """Return the database of the store with this key. Raises TransferRefused if there is no such store."""
@@ -163,9 +161,7 @@ class IncomingGeneration:
             database.make_durable()
         self.close()
         for path in paths:
-            fd = self._files.open(path)
-            self._files.sync_data(fd)
-            self._files.close(fd)
+            sync_file(self._files, path)
         for directory in dict.fromkeys(path.parent for path in paths):
             for each in (directory, directory.parent, directory.parent.parent):
                 self._files.sync_dir(each)
@@ -179,11 +175,8 @@ class IncomingGeneration:
         path = self._places.directory(self.replaces) / CATALOG
         if not path.exists():
             return []
-        old = IncomingCatalog(path, (), vfs=self._vfs)
-        try:
+        with closing(IncomingCatalog(path, (), vfs=self._vfs)) as old:
             return sorted({*old.stores(), *self.stores})
-        finally:
-            old.close()
 
     def abandon(self) -> None:
         """Discard the received data and remove its files."""

@@ -15,7 +15,7 @@ from shoal.errors import StorageError
 from shoal.raft.log import Configuration
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.generation import Places, write_current, write_whole
-from shoal.storage.engine.engine import store_file
+from shoal.storage.engine.engine import remove_database, store_file
 from shoal.storage.journal.journal import Journal
 
 INSTALL = "INSTALL"
@@ -96,10 +96,7 @@ def _remove_database(files: Files, path: Path) -> None:
     """Remove a database with its WAL and shared memory files, and its directory if that is then empty."""
     if not path.parent.exists():
         return
-    names = files.names(path.parent)
-    for suffix in ("", "-wal", "-shm"):
-        if path.name + suffix in names:
-            files.unlink(path.with_name(path.name + suffix))
+    remove_database(files, path)
     files.sync_dir(path.parent)
     _remove_directory(files, path.parent)
 

@@ -10,14 +10,14 @@ from pathlib import Path
 import apsw
 
 from shoal.raft.log import Configuration, level_at
-from shoal.storage.disk.files import Files, make_directory
+from shoal.storage.disk.files import Files, make_directory, sync_file
 from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.generation import Places, current_generation, next_generation, write_current
 from shoal.storage.engine.engine import CATALOG, Engine, open_engine, store_file
 from shoal.storage.engine.readers import StoreReaders
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import Record
-from shoal.storage.tables.database import open_connection
+from shoal.storage.tables.database import open_connection, used_bytes, wal_bytes
 from shoal.storage.transfer.install import INSTALL, Install, empty, remove_replaced, write_intent
 from shoal.types import MAX_VERSION
 
@@ -100,7 +100,6 @@ class Copy:
         self._clear()
         self._require_space(files)
         for source, target in files.items():
-            make_directory(self._files, target.parent)
             self._copy(source, target)
         for directory in dict.fromkeys(target.parent for target in files.values()):
             self._files.sync_dir(directory)
@@ -119,14 +118,14 @@ class Copy:
         raise CopyStopped("the write load is too high")
 
     def _require_space(self, files: Mapping[Path, Path]) -> None:
+        """Create the target directories, and raise CopyStopped if one of their disks is too small."""
         needed: dict[int, int] = {}
         vfs = self._engine.settings.vfs
         for source, target in files.items():
             make_directory(self._files, target.parent)
             disk = target.parent.stat().st_dev
             with closing(open_connection(source, cache_bytes=0, vfs=vfs, read_only=True)) as connection:
-                pages = connection.pragma("page_count") - connection.pragma("freelist_count")
-                needed[disk] = needed.get(disk, self._spared_bytes) + pages * connection.pragma("page_size")
+                needed[disk] = needed.get(disk, self._spared_bytes) + used_bytes(connection)
             free = self._files.free_bytes(target.parent)
             if free < needed[disk]:
                 raise CopyStopped(
@@ -149,21 +148,13 @@ class Copy:
                 if is_disk_full(error, [connection]):
                     raise CopyStopped("the disk has no space for the copy") from error
                 raise
-        self._sync(target)
-
-    def _sync(self, target: Path) -> None:
-        fd = self._files.open(target)
-        try:
-            self._files.sync_data(fd)
-        finally:
-            self._files.close(fd)
+        sync_file(self._files, target)
 
     def _stop_reason(self, source: Path) -> str | None:
         """Return the reason to stop copying, such as a WAL that has grown too large, or None to continue."""
-        wal = source.with_name(source.name + "-wal")
         if self._stopping():
             return "the node is closing, or is receiving a Raft snapshot"
-        if wal.exists() and wal.stat().st_size > self._engine.settings.wal_limit_bytes // 2:
+        if wal_bytes(source) > self._engine.settings.wal_limit_bytes // 2:
             return "the write load is too high"
         if self._files.free_bytes(source.parent) < self._spared_bytes // 2:
             return "the disk is almost full"

@@ -421,7 +421,7 @@ def test_a_store_that_was_not_marked_before_a_power_cut_is_marked_at_the_start(t
     made = engine(tmp_path / "db")
     made.replay(LEVELS[:1])
     made.commit()
-    made.catalog.migrate(SCHEMAS[2].catalog)
+    made.catalog.migrate_durably(SCHEMAS[2].catalog)
     made.close()
     reopened = engine(tmp_path / "db")
     assert schemas(reopened) == SCHEMAS[2]
