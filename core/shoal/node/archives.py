@@ -22,7 +22,7 @@ from shoal.store.common.archives import Archived, ArchiveUnavailable
 CHECK_S: Final = 3.0
 WRITE_S: Final = 60.0
 """How long a check or a write may take before the directory counts as hanging."""
-REMEMBERED_S: Final = 900.0
+FAILURE_REPORTED_S: Final = 900.0
 """How long health reports a failed write that is not tried again."""
 
 _REMEDY: Final = "start it with --archive {}=DIR, or add that to `archives` in its configuration"
@@ -143,7 +143,7 @@ class NodeArchives:
         except ArchiveUnavailable as error:
             return error.detail
         failure = self._archives[name].failure
-        if failure is None or self._loop.time() - failure.at_s > REMEMBERED_S:
+        if failure is None or self._loop.time() - failure.at_s > FAILURE_REPORTED_S:
             return None
         return self._unavailable(name, failure.why).detail
 

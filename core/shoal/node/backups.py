@@ -79,7 +79,7 @@ class Backups:
         async for part in self._paced(_next_parts(worker, _framed(writer, exporter.events()))):
             yield part
         await uninterrupted(node.hold(exporter.hold))
-        rest = _spooled(_framed(writer, exporter.rest()), str(node.config.data_dir), self._has_room)
+        rest = _spooled(_framed(writer, exporter.rest()), str(node.config.data_dir), self._has_space)
         opened.callback(rest.close)
         async for part in _next_parts(worker, rest):
             yield part
@@ -110,7 +110,7 @@ class Backups:
             )
         return BackupHead(shoal.__version__, made_us, history, before.base, before.base_name)
 
-    def _has_room(self) -> bool:
+    def _has_space(self) -> bool:
         """Whether a temporary file may grow without taking disk space that appends need."""
         storage = self._node.config.storage
         free = self._node.dependencies.files.free_bytes(self._node.config.data_dir)

@@ -120,7 +120,7 @@ class NodeLeadership:
             self._led = self.serves
             self._stores.lead(leading=self._led)
             if self._led:
-                task = self._loop.create_task(self._make_wanted(self._stores))
+                task = self._loop.create_task(self._create_configured(self._stores))
                 self._making.add(task)
                 task.add_done_callback(self._making.discard)
         for callback in self.on_change:
@@ -131,7 +131,7 @@ class NodeLeadership:
         for task in self._making:
             task.cancel()
 
-    async def _make_wanted(self, stores: Stores) -> None:
+    async def _create_configured(self, stores: Stores) -> None:
         """Create the configured stores that are missing, even if that exceeds the limit on the number of stores.
 
         A failure during the startup of a standalone node aborts the startup. Any other failure is retried for as long

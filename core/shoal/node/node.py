@@ -43,7 +43,7 @@ from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.store_db import is_corrupt
 from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.cache import JournalCache
-from shoal.storage.recovery import Lock, Opened, explained, mark_damaged, mark_diverged, recover
+from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
 from shoal.storage.tables.database import require_safe_sqlite
 from shoal.storage.tables.summaries_db import SummariesDb
 from shoal.storage.transfer.compaction import Compaction
@@ -219,7 +219,7 @@ class Node:
             self._writer,
             self._readers,
             self._free_space,
-            undisturbed=self._verifying,
+            files_lock=self._verifying,
             make_worker=partial(self.dependencies.workers, "copying", 1),
             failed=self.fail,
         )
@@ -354,7 +354,7 @@ class Node:
             self.helper.submit(partial(mark_diverged, self.dependencies.files, self._engine.directory))
         elif is_corrupt(error):
             self.helper.submit(partial(mark_damaged, self._engine.directory))
-        error = explained(error, self._engine.directory)
+        error = for_operator(error, self._engine.directory)
         self.sequencer.give_up(error)
         fail(self.failed, error)
 

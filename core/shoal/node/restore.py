@@ -33,10 +33,10 @@ from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.recovery import Lock, new_identity
 from shoal.storage.transfer.backup_file import BackupFile, require_chain
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState
-from shoal.storage.transfer.importer import Importer, understands
+from shoal.storage.transfer.importer import Importer, is_supported
 from shoal.storage.transfer.install import empty
 
-_HARMLESS: Final = frozenset({"LOCK", f"{CURRENT}.new"})
+_LEFTOVER_FILES: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 """Files that may exist when a restore was interrupted right at its beginning."""
 
 
@@ -139,7 +139,7 @@ def require_restorable(backups: Sequence[BackupFile]) -> None:
     require_chain(backups)
     for backup in backups:
         manifest = ChunkReader().read(next(backup.chunks()))
-        if not isinstance(manifest, Manifest) or not understands(manifest):
+        if not isinstance(manifest, Manifest) or not is_supported(manifest):
             raise StorageError(
                 f"{backup.path} was made by shoal {backup.head.release}, whose database format this release cannot "
                 "read: install that release or a later one"
@@ -148,9 +148,9 @@ def require_restorable(backups: Sequence[BackupFile]) -> None:
 
 def _require_empty(places: Places) -> None:
     """Raises ConfigError if a directory contains files that are not from an interrupted restore."""
-    begun = _begun(places)
+    begun = _restoring_directories(places)
     for directory in (places.data_dir, *places.other_directories):
-        held = any(not path.is_dir() and path.name not in _HARMLESS for path in directory.rglob("*"))
+        held = any(not path.is_dir() and path.name not in _LEFTOVER_FILES for path in directory.rglob("*"))
         if held and str(directory) not in begun:
             raise ConfigError(
                 "data_dir",
@@ -158,7 +158,7 @@ def _require_empty(places: Places) -> None:
             )
 
 
-def _begun(places: Places) -> set[str]:
+def _restoring_directories(places: Places) -> set[str]:
     """The directories that an interrupted restore was filling."""
     try:
         first, *others = (places.root / CURRENT).read_text("utf-8", "replace").splitlines()

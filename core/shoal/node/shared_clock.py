@@ -79,7 +79,7 @@ class SharedClock:
         if self._known is None:
             return own
         if own.quality == "ntp":
-            self._known = self._known_here(own.epoch_us, told=False)
+            self._known = self._local_time(own.epoch_us, told=False)
             return own
         return WallReading(self._known.offset_us + self.monotonic_ms() * 1000, "ntp")
 
@@ -91,18 +91,18 @@ class SharedClock:
                 pointer="/time",
             )
         if self._clock.wall().quality != "ntp":
-            self._take(self._known_here(time_us, told=True))
+            self._take(self._local_time(time_us, told=True))
 
     def time_message(self) -> TimeMessage:
         """Return the time report for other nodes. Without synchronisation, extrapolate from the last known time."""
         own = self._clock.wall()
         if own.quality == "ntp":
-            self._known = self._known_here(own.epoch_us, told=False)
+            self._known = self._local_time(own.epoch_us, told=False)
         return self._own_message()
 
     def _own_message(self) -> TimeMessage:
         own = self._clock.wall()
-        known = self._known_here(own.epoch_us, told=False) if own.quality == "ntp" else self._known
+        known = self._local_time(own.epoch_us, told=False) if own.quality == "ntp" else self._known
         if known is None:
             return TimeMessage(own.epoch_us, own.quality)
         now_ms = self.monotonic_ms()
@@ -141,7 +141,7 @@ class SharedClock:
     def _forget_silent(self, now_ms: int) -> None:
         self._reports = {name: each for name, each in self._reports.items() if now_ms - each.at_ms < LIVE_MS}
 
-    def _known_here(self, time_us: int, *, told: bool) -> KnownTime:
+    def _local_time(self, time_us: int, *, told: bool) -> KnownTime:
         now_ms = self.monotonic_ms()
         return KnownTime(time_us - now_ms * 1000, self._own_id, told, now_ms)
 

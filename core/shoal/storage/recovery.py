@@ -243,7 +243,7 @@ def open_storage(
     )
     notes = [*journal.notes]
     if (directory / DIVERGED).exists():
-        _set_aside(files, places, generation)
+        _quarantine_and_await_copy(files, places, generation)
         notes.append(
             f"{directory} differed from the leader's data; it was set aside and is copied again from the leader"
         )
@@ -269,9 +269,9 @@ def open_storage(
         if not rebuilding:
             notes.append(f"{damage} rebuilt from the journal")
             _quarantine_all(files, places, generation)
-        elif _others_have_all(journal):
+        elif _has_full_peer(journal):
             notes.append(f"{damage} is copied again from the leader")
-            _set_aside(files, places, generation)
+            _quarantine_and_await_copy(files, places, generation)
         else:
             journal.close()
             raise DatabaseCorrupt(
@@ -315,7 +315,7 @@ def _notes_of_level(journal: Journal, engine: Engine) -> list[str]:
     return [f"{back}; once you are sure that the update works, confirm it with `shoal cluster confirm`"]
 
 
-def _others_have_all(journal: Journal) -> bool:
+def _has_full_peer(journal: Journal) -> bool:
     """Return whether another voter has databases that this node could copy. Witnesses have none."""
     own = journal.identity.node_id
     return any(m.voter and not m.witness and m.node_id != own for m in journal.configuration.members)
@@ -394,7 +394,7 @@ def _is_alone(journal: Journal) -> bool:
     return voters == [(journal.identity.node_id, journal.identity.incarnation)]
 
 
-def _set_aside(files: Files, places: Places, generation: str) -> None:
+def _quarantine_and_await_copy(files: Files, places: Places, generation: str) -> None:
     """Record that the node must wait for a copy of the leader's databases, and then quarantine its own."""
     write_whole(files, places.root / HOLLOW, b"")
     _quarantine_all(files, places, generation)
@@ -444,7 +444,7 @@ def mark_diverged(files: Files, directory: Path) -> None:
     write_whole(files, directory / DIVERGED, b"")
 
 
-def explained(error: BaseException, directory: Path) -> BaseException:
+def for_operator(error: BaseException, directory: Path) -> BaseException:
     """Convert a fatal error to one that tells the operator what to do. The traceback of a bug is logged."""
     if isinstance(error, ShoalError | OSError):
         return error

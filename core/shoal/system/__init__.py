@@ -1,1 +1,4 @@
-"""Operating system and hardware helpers that do not depend on events or stores."""
+"""Operating system and hardware helpers: files, sockets, memory, output and serial numbers.
+
+Nothing here depends on events or stores, so the node, the device programs and the tools can all use it.
+"""

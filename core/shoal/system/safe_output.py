@@ -13,7 +13,7 @@ from typing import Final, TextIO
 
 STDOUT: Final = 1
 STDERR: Final = 2
-PATIENCE_MS: Final = 500
+WRITE_TIMEOUT_MS: Final = 500
 
 
 def open_standard_files() -> None:
@@ -27,7 +27,7 @@ def open_standard_files() -> None:
 
 
 def print_line(line: str, stream: TextIO | None = None) -> None:
-    """Print a line to `stream` (default: stderr). Drop it if the stream fails or blocks for `PATIENCE_MS`."""
+    """Print a line to `stream` (default: stderr). Drop it if the stream fails or blocks for `WRITE_TIMEOUT_MS`."""
     target = sys.stderr if stream is None else stream
     if target is None:  # the stream was closed before Python started
         return
@@ -38,14 +38,14 @@ def print_line(line: str, stream: TextIO | None = None) -> None:
 
 
 def _is_writable(stream: TextIO) -> bool:
-    """Wait up to `PATIENCE_MS` for the stream to become writable, and return whether it did."""
+    """Wait up to `WRITE_TIMEOUT_MS` for the stream to become writable, and return whether it did."""
     try:
         descriptor = stream.fileno()
     except OSError:
         return True  # the stream has no file descriptor
     poll = select.poll()
     poll.register(descriptor, select.POLLOUT)
-    return bool(poll.poll(PATIENCE_MS))
+    return bool(poll.poll(WRITE_TIMEOUT_MS))
 
 
 def print_ready(line: str) -> None:

@@ -97,7 +97,7 @@ def current_generation(files: Files, places: Places) -> str:
         write_current(files, root, FIRST_GENERATION)
         files.sync_dir(places.data_dir)
     name = files.read(root / CURRENT).decode("ascii", "replace").strip()
-    require_whole(name, places.data_dir)
+    require_restored(name, places.data_dir)
     if _GENERATION.fullmatch(name) is None:
         raise StorageError(
             f"{root / CURRENT} does not name a generation of the database, such as {FIRST_GENERATION}: "
@@ -107,7 +107,7 @@ def current_generation(files: Files, places: Places) -> str:
     return name
 
 
-def require_whole(name: str, data_dir: Path) -> None:
+def require_restored(name: str, data_dir: Path) -> None:
     """Raise StorageError if `name`, the content of CURRENT, shows that a restore is incomplete."""
     if name.startswith(RESTORING):
         raise StorageError(

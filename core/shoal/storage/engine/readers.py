@@ -117,7 +117,7 @@ class StoreReaders:
         The query may run twice. Under load it is first tried with small time and size limits, and is repeated if it
         exceeds them.
         """
-        async with self._in_time() as running:
+        async with self._with_timeout() as running:
             if self._heavy.locked():
                 async with self._slots:
                     found = await self._await(
@@ -132,18 +132,18 @@ class StoreReaders:
         self, worker: Submits, budget_ms: int | None, query: Callable[[Any, *Ts], T], *arguments: *Ts
     ) -> T:
         """Like `run`, but on a thread of `worker`. Raises apsw.InterruptError after `budget_ms`, if given."""
-        async with self._in_time() as running:
+        async with self._with_timeout() as running:
             return await self._await(
                 worker, partial(self._read, running, query, arguments, budget_ms=budget_ms)
             )
 
     async def run_on_writer(self, query: Callable[[Any, *Ts], T], *arguments: *Ts) -> T:
         """Run a query on the writer's connection, which also sees uncommitted data. Raises Timeout."""
-        async with self._in_time() as running:
+        async with self._with_timeout() as running:
             return await self._await(self._writer, partial(self._read_on_writer, running, query, arguments))
 
     @asynccontextmanager
-    async def _in_time(self) -> AsyncIterator[_Running]:
+    async def _with_timeout(self) -> AsyncIterator[_Running]:
         """Apply the store's timeout to a query, including the time that it is queued. Raises Timeout.
 
         The query is also interrupted if the caller stops waiting.
@@ -200,7 +200,7 @@ class StoreReaders:
                 return query(connection, *arguments)
         finally:
             running.end()
-            self._give(connection, idle)
+            self._put_back(connection, idle)
 
     def _read_lightly(
         self, running: _Running, query: Callable[..., T], arguments: Sequence[Any]
@@ -245,7 +245,7 @@ class StoreReaders:
                 return idle.pop(), idle
             return open_connection(path, cache_bytes=READER_CACHE_BYTES, vfs=self._vfs, read_only=True), idle
 
-    def _give(self, connection: apsw.Connection, idle: list[apsw.Connection]) -> None:
+    def _put_back(self, connection: apsw.Connection, idle: list[apsw.Connection]) -> None:
         with self._lock:
             if not self._closed and idle is self._idle:
                 idle.append(connection)
@@ -266,7 +266,7 @@ class StoreReaders:
             with read_transaction(connection):
                 return fetch_one(connection, need)
         finally:
-            self._give(connection, idle)
+            self._put_back(connection, idle)
 
     def close(self) -> None:
         """Close the idle connections now, and the others when their reads finish."""

@@ -42,9 +42,9 @@ from shoal.storage.tables.deletions_db import (
     forget_deletion,
     forget_id,
     forget_oldest,
-    keep_deletion,
-    keep_ids,
-    keep_removed,
+    save_deletion,
+    save_ids,
+    save_removed,
 )
 from shoal.storage.tables.hash_chain import GENESIS, link, row_digest, stream_digest
 from shoal.storage.tables.related_index import index_rows, unindex
@@ -101,7 +101,7 @@ class StoreDb:
         self.commit_soon = False
         """Whether to commit early, because of a change that readers cannot see until it is committed."""
         try:
-            self.reclaiming = self._one("SELECT count(*) FROM reclaim") > 0
+            self.reclaiming = self._scalar("SELECT count(*) FROM reclaim") > 0
             self.lacks_blocks = lacks_blocks(self.db.connection, self.state.position)
             """Whether older events are still missing from the time index (shoal.storage.tables.time_index)."""
             self._subscriptions = SubscriptionsDb(self.db)
@@ -329,7 +329,7 @@ class StoreDb:
         self.db.connection.execute("DELETE FROM snapshot WHERE stream=?", (change.stream_id,))
         self._subscriptions.forget_stream(change.stream_id)
         if head.deletion is not None:
-            keep_deletion(self.db.connection, number, head.version, chain, head.deletion)
+            save_deletion(self.db.connection, number, head.version, chain, head.deletion)
             self.reclaiming |= forget_oldest(self.db.connection, self.state)
         if head.deletion is not None or head.tombstoned:
             self._begin_to_reclaim(number, head)
@@ -360,7 +360,7 @@ class StoreDb:
         ).fetchall()
         for position, chain in last:
             if head.deletion is not None:
-                keep_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
+                save_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)
             self._subscriptions.forget_stream(change.stream_id, position)
         # A snapshot that was saved before the event with the same version does not include that event. Delete such
         # snapshots of the removed versions now, while the events' timestamps can still identify them.
@@ -369,13 +369,13 @@ class StoreDb:
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
             (change.stream_id, head.visible_from, number),
         )
-        keep_removed(self.db.connection, change.removed)
+        save_removed(self.db.connection, change.removed)
         self._begin_to_reclaim(number, head)
 
     def _free(self, ids: Iterable[tuple[str, bytes | str]]) -> None:
         """Make the ids of deleted events reusable, by removing those events and their deduplication records at once."""
         for stream_id, event_id in ids:
-            number = self._one("SELECT id FROM stream WHERE name=?", stream_id)
+            number = self._scalar("SELECT id FROM stream WHERE name=?", stream_id)
             forget_id(self.db.connection, number, event_id)
             self._remove("event_id=? AND stream=?", event_id, number)
 
@@ -408,7 +408,7 @@ class StoreDb:
             (number, head.version + 1 if head.tombstoned else head.visible_from, RECLAIM_ROWS),
         ).get
         if count and not head.tombstoned:
-            keep_ids(self.db.connection, number, head, self.state, last)
+            save_ids(self.db.connection, number, head, self.state, last)
         self._remove("stream=? AND version <= ?", number, last)
         return count == RECLAIM_ROWS or (head.tombstoned and forget_deletion(self.db.connection, number))
 
@@ -483,7 +483,7 @@ class StoreDb:
     def _number(self, cache: dict[str, int], table: str, name: str) -> int:
         number = cache.get(name)
         if number is None:
-            number = self._one(f"SELECT id FROM {table} WHERE name=?", name)  # noqa: S608 - our own table names
+            number = self._scalar(f"SELECT id FROM {table} WHERE name=?", name)  # noqa: S608 - our own table names
             if number == 0:
                 self.db.connection.execute(f"INSERT INTO {table} (name, events) VALUES (?, 0)", (name,))  # noqa: S608
                 number = self.db.connection.last_insert_rowid()
@@ -492,7 +492,7 @@ class StoreDb:
             cache[name] = number
         return number
 
-    def _one(self, sql: str, *arguments: Any) -> int:
+    def _scalar(self, sql: str, *arguments: Any) -> int:
         return int(self.db.connection.execute(sql, arguments).get or 0)
 
     def close(self) -> None:

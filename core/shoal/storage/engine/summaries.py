@@ -44,7 +44,7 @@ BUSY_PAUSE: Final = 4
 _log = logging.getLogger(__name__)
 
 
-class _NoRoomError(Exception):
+class _SummariesFullError(Exception):
     """The summaries have reached their limit, and all of them are in use."""
 
 
@@ -73,7 +73,7 @@ class StoreSummaries:
         self._timeout_ms = timeout_ms
         self._waiting: dict[bytes, tuple[Callable[[], ScanView], SeriesQuery]] = {}
         self._building: asyncio.Task[None] | None = None
-        self._is_closed = self._has_no_room = False
+        self._is_closed = self._logged_full = False
 
     async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
         """Return the exact series, or None if it is small or its summaries are incomplete."""
@@ -84,7 +84,7 @@ class StoreSummaries:
             try:
                 if (found := await self._step(view(), query)) is not None:
                     return found
-            except _NoRoomError:
+            except _SummariesFullError:
                 return None
             except SummariesLostError:
                 continue
@@ -107,7 +107,7 @@ class StoreSummaries:
                     self._waiting.setdefault(key, (view, query))
                 if self._head() != head:
                     await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
-            except (_NoRoomError, SummariesLostError):
+            except (_SummariesFullError, SummariesLostError):
                 continue  # already logged; the next request tries again
             except ShoalError as error:
                 _log.warning("building the summaries of a series stopped until its next request: %s", error)
@@ -129,12 +129,12 @@ class StoreSummaries:
         arguments = (self._db, self._key(query, view.scope), view, query, self._timeout_ms)
         try:
             return await self._readers.run_briefly(self._worker, None, _step, *arguments)
-        except _NoRoomError:
-            if not self._has_no_room:
+        except _SummariesFullError:
+            if not self._logged_full:
                 _log.warning(
                     "the summaries of series are full, so more large series are sampled: request fewer"
                 )
-            self._has_no_room = True
+            self._logged_full = True
             raise
 
 
@@ -151,7 +151,7 @@ def _step(
     db.prepare()
     now, readable_from = changes(connection, view, query.stream_id)
     if (found := db.series(key, now)) is None:
-        raise _NoRoomError
+        raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)
     # After a power cut, the store's file may have lost commits that the summaries still have.
@@ -171,11 +171,11 @@ def _step(
         is_last = read.chunk.stop == wanted.stop
         if is_last and read.events < STORED_EVENTS:
             newest = read
-        elif db.make_room():
+        elif db.evict():
             chunk = read.chunk._replace(is_partial=is_last)
             chunks[db.add(series, chunk, read.values, read.versions)] = chunk
         else:
-            raise _NoRoomError
+            raise _SummariesFullError
         if len(gaps) > 1 or read.chunk.stop < gaps[0].stop:
             return None
     return _computed(db, chunks, newest, view, query, deadline)

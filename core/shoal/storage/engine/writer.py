@@ -141,7 +141,7 @@ class Writer:
             self._call(self._resumed)
         if self._engine.commit_due:
             self._commit()
-        elif falls_behind(self._engine) or (any(map(_deletes, entries)) and frees_much(self._engine)):
+        elif vacuum_lags(self._engine) or (any(map(_deletes, entries)) and can_release_space(self._engine)):
             # Vacuum soon, because the space may be needed now.
             self._call(partial(self._schedule_vacuum, STEP_PAUSE_S, self.commit))
         elif self._engine.indexing and any(entry.configuration is not None for entry in entries):
@@ -229,9 +229,9 @@ class Writer:
     def _continue_vacuum(self) -> None:
         pause_s = STEP_PAUSE_S * (1 if self._vacuumed_index == self._last_index else BUSY_FACTOR)
         self._vacuumed_index = self._last_index
-        if is_unfinished(self._engine):
+        if needs_more_commits(self._engine):
             self._call(partial(self._schedule_vacuum, pause_s, self.commit))
-        elif has_large_wals(self._engine):
+        elif truncation_frees_space(self._engine):
             self._call(
                 partial(
                     self._schedule_vacuum, QUIET_S, partial(self._truncate_wals_if_quiet, self._last_index)
@@ -290,26 +290,26 @@ IDLE_WAL_BYTES = 2 * 1024 * 1024
 """The largest WAL that an idle database may keep."""
 
 
-def is_unfinished(engine: Engine) -> bool:
+def needs_more_commits(engine: Engine) -> bool:
     """Whether further commits are needed to remove deleted rows, release free pages or extend an index."""
     return engine.indexing or any(
         store.reclaiming or store.db.shrinking or store.lacks_blocks for store in engine.stores.values()
     )
 
 
-def falls_behind(engine: Engine) -> bool:
+def vacuum_lags(engine: Engine) -> bool:
     """Return whether deleted rows await removal while many new rows arrive, so that vacuum must run soon."""
     return engine.rows_pending >= RECLAIM_ROWS // 2 and any(
         store.reclaiming for store in engine.stores.values()
     )
 
 
-def frees_much(engine: Engine) -> bool:
+def can_release_space(engine: Engine) -> bool:
     """Whether a commit would now start or continue releasing disk space."""
     return any(store.reclaiming or store.db.has_much_free for store in engine.stores.values())
 
 
-def has_large_wals(engine: Engine) -> bool:
+def truncation_frees_space(engine: Engine) -> bool:
     """Return whether a truncating checkpoint would free disk space, in a large WAL or in a database file."""
     return any(database.shrunk or database.wal_bytes() > IDLE_WAL_BYTES for database in engine.databases())
 

@@ -189,7 +189,7 @@ class Database:
         frames, moved = self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_PASSIVE)
         if frames != moved:
             return False
-        self._all_moved()
+        self._checkpointed()
         return True
 
     def shrink_wal(self) -> None:
@@ -198,9 +198,9 @@ class Database:
             self.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
         except apsw.BusyError:
             return  # a reader still uses the WAL; a later commit retries
-        self._all_moved()
+        self._checkpointed()
 
-    def _all_moved(self) -> None:
+    def _checkpointed(self) -> None:
         self.durable_index = self.applied_index
         self.shrunk = False
 

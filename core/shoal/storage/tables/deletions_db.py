@@ -83,7 +83,7 @@ def _short(event_id: bytes | str) -> bytes | str:
     return blake2b(raw, digest_size=_SHORT_BYTES).digest()
 
 
-def keep_deletion(
+def save_deletion(
     connection: apsw.Connection, stream: int, version: int, chain: bytes, deletion: Deletion
 ) -> None:
     """Record that a stream was deleted up to `version`. `chain` is the chain value of the event at that version."""
@@ -102,7 +102,7 @@ def keep_deletion(
     )
 
 
-def keep_ids(
+def save_ids(
     connection: apsw.Connection, stream: int, head: Head | None, state: StoreState, through: int
 ) -> None:
     """Save the ids still needed for deduplication, before a stream's events up to version `through` are removed."""
@@ -154,7 +154,7 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
             (stream,),
         ).fetchall()
         for version, chain in last:
-            keep_deletion(connection, stream, version, chain, Deletion(_UNLIMITED, _UNLIMITED, 0))
+            save_deletion(connection, stream, version, chain, Deletion(_UNLIMITED, _UNLIMITED, 0))
 
 
 def forget_deletion(connection: apsw.Connection, stream: int) -> bool:
@@ -203,11 +203,11 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
     if _forget_ids_of(connection, stream):
         return True
     nothing_known = Deletion(deletion.epoch_us, deletion.total, version + 1, deletion.life_from)
-    keep_deletion(connection, stream, version, chain, nothing_known)
+    save_deletion(connection, stream, version, chain, nothing_known)
     return False
 
 
-def keep_removed(connection: apsw.Connection, removed: Removed) -> None:
+def save_removed(connection: apsw.Connection, removed: Removed) -> None:
     """Record the highest position of a removed event, overall and for each type and tag.
 
     An append condition uses these positions to tell whether a removed event may have matched.

@@ -111,15 +111,15 @@ class SummariesDb:
     def prepare(self) -> None:
         """Open the file, or a database in memory if the disk has no room. Start again if the file was deleted."""
         with self._guarded():
-            room_bytes = 0
+            available_bytes = 0
             if self._clock.monotonic_ms() >= self._retry_at_ms:
                 if _NAME not in self._names() and (self._on_disk or self._connection is None):
                     self.discard()
                 free_bytes = self._files.free_bytes(self._directory.parent) - self._spare_bytes
-                room_bytes = (free_bytes + (self._bytes() if self._on_disk else 0)) // 2
+                available_bytes = (free_bytes + (self._bytes() if self._on_disk else 0)) // 2
             # The higher threshold for returning to the disk prevents switching back and forth.
-            on_disk = room_bytes > MEMORY_BYTES * (1 if self._on_disk or self._connection is None else 2)
-            self._limit_bytes = min(FILE_BYTES, room_bytes) if on_disk else MEMORY_BYTES
+            on_disk = available_bytes > MEMORY_BYTES * (1 if self._on_disk or self._connection is None else 2)
+            self._limit_bytes = min(FILE_BYTES, available_bytes) if on_disk else MEMORY_BYTES
             if self._connection is not None and on_disk == self._on_disk:
                 return
             if self._connection is not None or not on_disk:
@@ -194,7 +194,7 @@ class SummariesDb:
         )
         return int(self._rows(sql)[0][0])
 
-    def make_room(self) -> bool:
+    def evict(self) -> bool:
         """Evict the least recently used series until the limits are met. Returns False if the rest is in use."""
         while (
             self._bytes() > self._limit_bytes or self._rows("SELECT count(*) FROM series")[0][0] > MAX_SERIES
@@ -215,7 +215,7 @@ class SummariesDb:
     def series(self, key: bytes, now: Changes) -> tuple[int, Changes] | None:
         """Return the id of a series and the changes that it reflects, or None if there is no room for a new one."""
         rows = self._rows("SELECT id, removed, corrections FROM series WHERE key = ?", key)
-        if not rows and not self.make_room():
+        if not rows and not self.evict():
             return None
         sql = "INSERT INTO series VALUES (NULL, ?, ?, ?) RETURNING id, removed, corrections"
         series, *known = (rows or self._rows(sql, key, *now))[0]

@@ -18,7 +18,7 @@ from shoal.storage.disk.generation import Places
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.readers import StoreReaders
-from shoal.storage.engine.writer import Writer, is_unfinished
+from shoal.storage.engine.writer import Writer, needs_more_commits
 from shoal.storage.journal.journal import Journal
 from shoal.storage.tables.database import Database
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
@@ -34,7 +34,7 @@ _log = logging.getLogger("shoal.node")
 
 
 class Compaction:
-    """Compacts one node's databases when needed. Hold the `undisturbed` lock to keep the files from being replaced."""
+    """Compacts one node's databases when needed. Hold `files_lock` to keep the files from being replaced."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class Compaction:
         readers: dict[str, StoreReaders],
         free_space: FreeSpace,
         *,
-        undisturbed: asyncio.Lock,
+        files_lock: asyncio.Lock,
         make_worker: Callable[[], Worker],
         failed: Callable[[BaseException], None],
     ) -> None:
@@ -54,7 +54,7 @@ class Compaction:
         self._writer = writer
         self._readers = readers
         self._free_space = free_space
-        self._undisturbed = undisturbed
+        self._files_lock = files_lock
         self._make_worker = make_worker
         self._failed = failed
         self._stopping = self._stopped_for_install = False
@@ -69,7 +69,7 @@ class Compaction:
         if self._task is not None or self._retry_timer is not None or self._stopping:
             return
         stores = tuple(self._engine.stores.values())
-        if any(_is_worth_copying(store.db) for store in stores) and not is_unfinished(self._engine):
+        if any(_is_worth_copying(store.db) for store in stores) and not needs_more_commits(self._engine):
             self._task = self._loop.create_task(self._run())
 
     def stop_for_install(self) -> None:
@@ -90,7 +90,7 @@ class Compaction:
     async def _run(self) -> None:
         worker = self._make_worker()
         try:
-            async with self._undisturbed:
+            async with self._files_lock:
                 await self._copy(worker)
         except CopyStopped as reason:
             _log.info("compaction is postponed, so deleted events still take up disk space: %s", reason)
@@ -117,7 +117,7 @@ class Compaction:
         try:
             await self._writer.commit_and(copy.begin)
             await run_job(worker, copy.make)
-            await self._writer.commit_and(partial(copy.take_over, self._readers))
+            await self._writer.commit_and(partial(copy.switch_over, self._readers))
             await run_job(worker, copy.remove_old)
             _log.info("the databases were compacted, and their files can now shrink")
         finally:

@@ -61,7 +61,7 @@ class Importer:
         self._files = files
         self._places = places
         self._identity = identity
-        with self._refusing():
+        with self._converting_errors():
             self._incoming = IncomingGeneration(
                 files, places, replaces or current_generation(files, places), vfs=vfs
             )
@@ -75,7 +75,7 @@ class Importer:
     @property
     def cursor(self) -> bytes:
         """The point from which a sender resumes. Everything before it is committed. Raises DiskFull."""
-        with self._refusing():
+        with self._converting_errors():
             return encode_cursor(self._incoming.cursor())
 
     @property
@@ -101,7 +101,7 @@ class Importer:
         With `events_only`, all other tables are skipped, and a later transfer must supply them.
         """
         try:
-            with self._refusing():
+            with self._converting_errors():
                 body = self._reader.read(chunk)
                 if not (events_only and isinstance(body, Rows | TableEnd | End)):
                     self._take(body, len(chunk))
@@ -131,7 +131,7 @@ class Importer:
             self._uncommitted_bytes = 0
 
     @contextmanager
-    def _refusing(self) -> Iterator[None]:
+    def _converting_errors(self) -> Iterator[None]:
         """Convert a full disk to DiskFull, and an invalid row to TransferRefused."""
         try:
             yield
@@ -155,7 +155,7 @@ class Importer:
 
     def _begin(self, manifest: Manifest) -> None:
         self._state, self._complete = None, False
-        if not understands(manifest):
+        if not is_supported(manifest):
             raise TransferRefused(
                 f"node {manifest.node_id} sends format {manifest.format} with schemas {manifest.schemas}, which this "
                 "release cannot read: install the release that the sending node runs"
@@ -224,7 +224,7 @@ class Importer:
         if not journal.has_space_to_reset():
             raise self._full()
         incoming = self._incoming
-        with self._refusing():
+        with self._converting_errors():
             old_stores = incoming.old_stores()
         self.seal()
         install = Install(
@@ -243,7 +243,7 @@ class Importer:
     def seal(self) -> TransferState:
         """Verify, sync and close the received databases, and return their state. Raises TransferRefused, DiskFull."""
         state = self._require_complete()
-        with self._refusing():
+        with self._converting_errors():
             self._verify(state)
             self._incoming.make_durable()
         self.close()
@@ -273,7 +273,7 @@ class Importer:
             raise refused(f"the copy failed verification and was removed: {problem.where}: {problem.what}")
 
 
-def understands(manifest: Manifest) -> bool:
+def is_supported(manifest: Manifest) -> bool:
     """Whether this release supports the format of the announced transfer."""
     catalog_schema, store_schema = manifest.schemas
     return (

@@ -13,7 +13,7 @@ from shoal.model.machine.stored_ids import decode_tags
 from shoal.storage.engine.engine import CHECKPOINT_BYTES
 from shoal.storage.queries.queries import head
 from shoal.storage.tables.database import meta_digest, open_connection, read_meta, wal_bytes
-from shoal.storage.tables.deletions_db import has_deletions, keep_ids
+from shoal.storage.tables.deletions_db import has_deletions, save_ids
 from shoal.storage.tables.related_index import begin_backlog, has_backlog, has_related, index_older
 from shoal.storage.tables.schema import migrate, schema_of
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
@@ -234,7 +234,7 @@ class IncomingStore(Incoming):
                 "(SELECT version FROM event WHERE stream = ? AND version <= ? ORDER BY version LIMIT ?)"
             )
             while (last := execute(sql, (number, through, SLICE_ROWS)).get) is not None:
-                keep_ids(self.connection, number, deleted, state, last)
+                save_ids(self.connection, number, deleted, state, last)
                 execute("DELETE FROM event WHERE stream = ? AND version <= ?", (number, last))
                 self._commit_step()
 

@@ -38,7 +38,7 @@ class CopyStopped(Exception):
 class Copy:
     """One attempt to copy the databases.
 
-    Call `begin`, `make`, `take_over` and `remove_old` in that order, and always call `close`. `begin` and `take_over`
+    Call `begin`, `make`, `switch_over` and `remove_old` in that order, and always call `close`. `begin` and `switch_over`
     run on the writer thread directly after a commit. The other methods run on another thread. Each method may raise
     CopyStopped, which leaves the databases in use unchanged. After any other error the node must stop.
     """
@@ -58,7 +58,7 @@ class Copy:
         self._engine = engine
         self._journal = journal
         self._stopping = stopping
-        self._spared_bytes = MARGIN_BYTES + appends_need_bytes
+        self._keep_free_bytes = MARGIN_BYTES + appends_need_bytes
         self._copied: Engine | None = None
         self._install: Install | None = None
         self._stores: dict[str, int] = {}
@@ -86,7 +86,7 @@ class Copy:
 
     def make(self) -> None:
         """Copy all files, make them durable, and replay the entries that arrived in the meantime."""
-        with self._or_stopped():
+        with self._converting_errors():
             self._make()
 
     def _make(self) -> None:
@@ -125,7 +125,7 @@ class Copy:
             make_directory(self._files, target.parent)
             disk = target.parent.stat().st_dev
             with closing(open_connection(source, cache_bytes=0, vfs=vfs, read_only=True)) as connection:
-                needed[disk] = needed.get(disk, self._spared_bytes) + used_bytes(connection)
+                needed[disk] = needed.get(disk, self._keep_free_bytes) + used_bytes(connection)
             free = self._files.free_bytes(target.parent)
             if free < needed[disk]:
                 raise CopyStopped(
@@ -156,7 +156,7 @@ class Copy:
             return "the node is closing, or is receiving a Raft snapshot"
         if wal_bytes(source) > self._engine.settings.wal_limit_bytes // 2:
             return "the write load is too high"
-        if self._files.free_bytes(source.parent) < self._spared_bytes // 2:
+        if self._files.free_bytes(source.parent) < self._keep_free_bytes // 2:
             return "the disk is almost full"
         return None
 
@@ -175,13 +175,13 @@ class Copy:
 
     # -- changing over ---------------------------------------------------------------------------
 
-    def take_over(self, readers: Mapping[str, StoreReaders]) -> None:
+    def switch_over(self, readers: Mapping[str, StoreReaders]) -> None:
         """Switch the writer and the readers to the copy."""
         engine, copied = self._engine, self._copied
         if copied is None:
             raise CopyStopped("the copy was not made")
         self._require_same_stores()
-        with self._or_stopped():
+        with self._converting_errors():
             copied.raise_file_level(engine.file_level)
             self._apply_again(copied)
             write_intent(self._files, self._places, self._planned)
@@ -211,7 +211,7 @@ class Copy:
             self._clear()
 
     @contextmanager
-    def _or_stopped(self) -> Iterator[None]:
+    def _converting_errors(self) -> Iterator[None]:
         """Convert an error to CopyStopped if the disk is full, or if a store was created or dropped meanwhile."""
         try:
             yield
