@@ -17,7 +17,7 @@ import apsw
 
 from shoal.model.reads.latest import LatestStream, StreamSearch, latest_fields
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
-from shoal.model.time.timestamps import Span, happened
+from shoal.model.time.timestamps import EARLIEST_US, Span, happened
 from shoal.storage.queries.filters import (
     VISIBLE,
     glob,
@@ -112,7 +112,7 @@ def latest(connection: apsw.Connection, view: ScanView, names: Sequence[str]) ->
     for row in view.tail:
         tails[row[STREAM_ID]].append(row)
     newest = {name: nlargest(RECENT_EVENTS, map(_of_row, tails[name])) for name in names}
-    stored = _windows(connection, view, dict.fromkeys(names, MAX_VERSION), RECENT_EVENTS)
+    stored = _windows(connection, view, dict.fromkeys(names, (MAX_VERSION, EARLIEST_US)), RECENT_EVENTS)
     sampled = _search(connection, view, stored, newest)
     heads: dict[str, tuple[int, int, int]] = {}
     decoded: dict[str, list[_Event]] = {}
@@ -152,11 +152,12 @@ def _search(
     """
     searched = size = RECENT_EVENTS
     while True:
-        pending: dict[str, int] = {}
+        pending: dict[str, tuple[int, int]] = {}
         for name, window in windows.items():
             newest[name] = nlargest(RECENT_EVENTS, [*newest[name], *window.events])
-            if (version := _next_version(connection, name, window, newest[name][-1].clock_us)) is not None:
-                pending[name] = version
+            oldest_us = newest[name][-1].clock_us
+            if (version := _next_version(connection, name, window, oldest_us)) is not None:
+                pending[name] = version, oldest_us + 1
         if not pending or searched >= max(MIN_SEARCHED_EVENTS, SEARCHED_EVENTS // len(pending)):
             return {*pending}
         size = min(8 * size, time_index.BLOCK)
@@ -185,9 +186,12 @@ def _of_row(row: Row) -> _Event:
 
 
 def _windows(
-    connection: apsw.Connection, view: ScanView, ends: Mapping[str, int], size: int
+    connection: apsw.Connection, view: ScanView, limits: Mapping[str, tuple[int, int]], size: int
 ) -> dict[str, _Window]:
-    """Read `size` stored events of each stream, up to its version in `ends`. Streams without any are left out."""
+    """Search `size` stored events of each stream. Streams without any are left out.
+
+    `limits` maps each stream to the last version to search, and to the earliest time that is of interest.
+    """
     time = happened_at(connection)
     readable = (
         "FROM event e WHERE e.stream = s.id AND e.version BETWEEN s.first AND s.last AND e.position <= :base"
@@ -197,25 +201,28 @@ def _windows(
     earlier = (
         f"SELECT json_array(e.version, e.position, {time_index.CLOCK_US}) {backwards} LIMIT 1 OFFSET :size"
     )
+    # OFFSET keeps SQLite from merging the subquery `s`, which would repeat its JSON extraction for each event.
     sql = f"""
         SELECT json_group_array(json_array(s.name, s.version, json(({first})), json(({earlier})), json((
             SELECT json_group_array(json_array(
                 {time}, e.position, t.name, e.content_type, length(e.data)
             )) FROM event e JOIN type t ON t.id = e.type WHERE e.position IN (
                 SELECT position FROM (SELECT e.position, {time} AS time {backwards} LIMIT :size)
-                ORDER BY time DESC, position DESC LIMIT {RECENT_EVENTS}
+                WHERE time >= s.since_us ORDER BY time DESC, position DESC LIMIT {RECENT_EVENTS}
             )
         )))) FROM (
-            SELECT s.id, name, version, max(visible_from, j.value ->> 0) AS first, j.value ->> 1 AS last
+            SELECT s.id, name, version, max(visible_from, j.value ->> 0) AS first, j.value ->> 1 AS last,
+                j.value ->> 2 AS since_us
             FROM json_each(:versions) j CROSS JOIN stream s ON name = j.key WHERE NOT tombstoned
+            LIMIT -1 OFFSET 0
         ) s
     """  # noqa: S608 - constants
-    versions = json.dumps({name: (view.hidden.get(name, 0), end) for name, end in ends.items()})
+    versions = json.dumps({name: (view.hidden.get(name, 0), *each) for name, each in limits.items()})
     rows = json.loads(scalar(connection, sql, versions=versions, base=view.base, size=size))
     return {
         name: _Window(version, start[0], start[1], [*map(_Event._make, events)], before and _Cursor(*before))
         for name, version, start, before, events in rows
-        if events
+        if start
     }
 
 
