@@ -260,7 +260,7 @@ def open_storage(
             notes.append(
                 f"the interrupted install of a Raft snapshot up to entry {install.index} was completed"
             )
-        # HOLLOW marks a node that awaits the leader's databases. Check only now: the install may have supplied them.
+        # Check only now whether the node awaits the leader's databases, because the install may have supplied them.
         rebuilding = (places.root / HOLLOW).exists()
         engine = open_databases(files, journal, places, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:

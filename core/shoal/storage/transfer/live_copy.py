@@ -38,9 +38,9 @@ class CopyStopped(Exception):
 class Copy:
     """One attempt to copy the databases.
 
-    Call `begin`, `make`, `switch_over` and `remove_old` in that order, and always call `close`. `begin` and `switch_over`
-    run on the writer thread directly after a commit. The other methods run on another thread. Each method may raise
-    CopyStopped, which leaves the databases in use unchanged. After any other error the node must stop.
+    Call `begin`, `make`, `switch_over` and `remove_old` in that order, and always call `close`. `begin` and
+    `switch_over` run on the writer thread directly after a commit. The other methods run on another thread. Each method
+    may raise CopyStopped, which leaves the databases in use unchanged. After any other error the node must stop.
     """
 
     def __init__(

@@ -150,6 +150,18 @@ def test_changes_between_the_phases_of_a_transfer_are_in_the_copy(source, make_t
     assert verify_node(again).problems == []
 
 
+def test_a_store_dropped_during_a_transfer_does_not_take_a_similarly_named_one_along(source, make_target):
+    source.apply(CreateStore(source.engine.path_of("other").name))
+    source.engine.commit()
+    target = make_target()
+    importer = target.importer()
+    feed(importer, chunks(source, between=lambda: source.apply(DropStore("other"))))
+    target.close_databases()
+    importer.finish(target.journal)
+    target.journal.close()
+    assert make_target().rows() == source.rows()
+
+
 def test_the_writer_continues_while_the_rest_is_read(source, make_target):
     """Nothing that is committed after `hold` is in the copy, in any store."""
     exporter = Exporter(source.engine)
