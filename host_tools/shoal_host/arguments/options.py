@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import click
+from click.core import ParameterSource
 
 from shoal.errors import ShoalError
 from shoal.store.api import Store
@@ -155,6 +156,12 @@ def target_options(command: Callable[..., Any]) -> Callable[..., Any]:
         store: str,
         **rest: Any,
     ) -> Any:
+        source = click.get_current_context().get_parameter_source
+        if (source("token_file"), source("token")) == (
+            ParameterSource.COMMANDLINE,
+            ParameterSource.ENVIRONMENT,
+        ):
+            token = None  # an option takes precedence over the variable SHOAL_TOKEN
         if not token and token_file is not None:
             from shoal.client.environment import token_in
 

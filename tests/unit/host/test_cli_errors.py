@@ -10,12 +10,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 from click.testing import CliRunner
 
 from shoal import errors
 from shoal_host import cli
 from shoal_host.arguments.json_text import read_json
+from shoal_host.arguments.options import target_options
 from shoal_host.group import main
 from shoal_host.local.node import require_free
 from shoal_host.terminal.exits import advice, visible
@@ -40,6 +42,23 @@ def test_with_json_bad_usage_is_a_json_document_too(arguments: tuple[str, ...], 
     assert (result.exit_code, result.stdout) == (2, "")
     error: dict[str, Any] = json.loads(result.stderr)["error"]
     assert (error["code"], error["outcome"], bool(error["detail"])) == (code, "not-applied", True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "environ", "expected"),
+    [
+        (["--token-file", "token"], {"SHOAL_TOKEN": "variable"}, "file"),
+        (["--token-file", "token", "--token", "option"], {}, "option"),
+        ([], {"SHOAL_TOKEN": "variable", "SHOAL_TOKEN_FILE": "token"}, "variable"),
+    ],
+)
+def test_an_option_for_the_token_takes_precedence_over_a_variable(
+    arguments, environ, expected, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    Path("token").write_text("file\n")
+    command = click.command()(target_options(lambda target, as_json: click.echo(target.token)))
+    assert CliRunner().invoke(command, arguments, env=environ).output == f"{expected}\n"
 
 
 def test_json_after_a_double_dash_is_an_operand() -> None:
