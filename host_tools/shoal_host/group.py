@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib
-import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,6 +16,7 @@ from shoal_host.arguments.options import expect_json, wants_json
 from shoal_host.terminal.exits import (
     CODES_HELP,
     INTERRUPTED,
+    discard_stdout,
     one_line,
     report_error,
     report_system_error,
@@ -193,7 +193,7 @@ def _handling_errors(ctx: click.Context) -> Iterator[None]:
         advice = f"{one_line(wrong[0])} is not UTF-8: type it in a terminal that uses UTF-8"
         ctx.exit(report_usage_error(click.UsageError(advice, ctx), as_json=wants_json(ctx)))
     except BrokenPipeError:
-        _discard_stdout()  # the reader of the pipe, such as `head`, has exited
+        discard_stdout()  # the reader of the pipe, such as `head`, has exited
         ctx.exit(0)
     except OSError as error:
         ctx.exit(report_system_error(error, as_json=wants_json(ctx)))
@@ -204,11 +204,6 @@ def _handling_errors(ctx: click.Context) -> Iterator[None]:
 def _is_utf8(argument: str) -> bool:
     """Return whether a command-line argument was valid UTF-8. Python decodes invalid bytes to lone surrogates."""
     return not any("\ud800" <= char <= "\udfff" for char in argument)
-
-
-def _discard_stdout() -> None:
-    """Redirect stdout to /dev/null, so that the interpreter's final flush does not fail."""
-    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 @click.group(

@@ -96,6 +96,22 @@ async def test_a_pipe_that_is_closed_early_is_not_an_error(node: Shoald) -> None
     assert (process.returncode, out.count(b"\n"), err) == (0, 1, b"")
 
 
+@pytest.mark.slow
+async def test_a_failed_check_keeps_its_exit_code_if_the_pipe_is_closed(node: Shoald) -> None:
+    await shoal("append", "diary", "written", '"reading 77"', "--url", node.url)
+    assert await node.stop() == 0
+    (path,) = (node.data_dir / "db/g1").glob("main-*.db")
+    path.write_bytes(path.read_bytes().replace(b"reading 77", b"reading 7x"))
+    reading, writing = os.pipe()
+    os.close(reading)
+    process = await asyncio.create_subprocess_exec(
+        *SHOAL, "verify", "--data-dir", node.data_dir, stdout=writing, stderr=PIPE, env=clean_environ()
+    )
+    os.close(writing)
+    _, err = await asyncio.wait_for(process.communicate(), PATIENCE_S)
+    assert (process.returncode, err) == (7, b"")
+
+
 async def test_a_pipe_that_is_closed_before_any_output_is_not_an_error() -> None:
     """`shoal bench` parses its own options, but handles a closed pipe like every other command."""
     reading, writing = os.pipe()

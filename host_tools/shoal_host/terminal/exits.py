@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import Mapping
+import os
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any, Final
 
 import click
@@ -168,3 +171,22 @@ def one_line(text: str) -> str:
 def visible(name: str) -> str:
     """Escape unprintable characters and backslashes in `name`, so that different names never look the same."""
     return "".join(char if char.isprintable() and char != "\\" else repr(char)[1:-1] for char in name)
+
+
+@contextmanager
+def exiting_with(code: int) -> Iterator[None]:
+    """Run a block that prints the report of a check, and then exit with `code` unless it is 0.
+
+    A failed check keeps its exit code even if the reader of the report, such as `head`, has closed the pipe.
+    """
+    try:
+        yield
+    except BrokenPipeError:
+        discard_stdout()
+    if code:
+        sys.exit(code)
+
+
+def discard_stdout() -> None:
+    """Redirect stdout to /dev/null, so that the interpreter's final flush does not fail."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

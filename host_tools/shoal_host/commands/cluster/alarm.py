@@ -13,7 +13,7 @@ from shoal.alarms.rules import MAX_TARGETS, MAX_TYPES, TEXT_CHARACTERS, URL_CHAR
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.selection import type_option
-from shoal_host.terminal.exits import ERROR, one_line
+from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 
 if TYPE_CHECKING:
@@ -161,14 +161,15 @@ def send_test(target: Target, name: str, *, as_json: bool) -> None:
     The exit code is 1 if any target did not receive the notification.
     """
     tested = _with_alarms(target, lambda alarms: alarms.test(name))
-    if as_json:
-        print_json(tested)
-    elif tested.results:
-        print_table(("target", "result"), [(each.target, each.error or "sent") for each in tested.results])
-    else:
-        note("this alarm notifies nobody: set it again with --notify URL")
-    if any(each.error for each in tested.results):
-        click.get_current_context().exit(ERROR)
+    with exiting_with(ERROR if any(each.error for each in tested.results) else 0):
+        if as_json:
+            print_json(tested)
+        elif tested.results:
+            print_table(
+                ("target", "result"), [(each.target, each.error or "sent") for each in tested.results]
+            )
+        else:
+            note("this alarm notifies nobody: set it again with --notify URL")
 
 
 @alarm.command(epilog=examples("shoal alarm remove hot"))

@@ -18,7 +18,7 @@ from shoal_host.admin.cluster_client import RETRY_DELAY_S, ClusterClient, View, 
 from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, member_rows, on_jetstream
 from shoal_host.arguments.options import NAME, Target, examples, target_options
 from shoal_host.commands.cluster.cluster_time import time
-from shoal_host.terminal.exits import UNAVAILABLE, one_line
+from shoal_host.terminal.exits import UNAVAILABLE, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import agreed
 
@@ -59,17 +59,16 @@ def status(*, target: Target, as_json: bool) -> None:
     found = views(responses)
     view, findings = best_view(found), diagnose(responses)
     good = accepts_writes(findings)
-    if as_json:
-        nodes = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in responses]
-        fields = [finding.fields() for finding in findings]
-        print_json({"ok": good, "cluster": view, "boards": nodes, "findings": fields})
-    else:
-        print_table(_COLUMNS, member_rows(view, found))
-        click.echo(one_line(_summary(view)))
-        for finding in findings:
-            click.echo(one_line(f"{finding.level}: {finding.what}. To do: {finding.remedy}"))
-    if not good:
-        sys.exit(UNAVAILABLE)
+    with exiting_with(0 if good else UNAVAILABLE):
+        if as_json:
+            nodes = [{"url": a.url, "view": a.view, "error": a.error and a.error.code} for a in responses]
+            fields = [finding.fields() for finding in findings]
+            print_json({"ok": good, "cluster": view, "boards": nodes, "findings": fields})
+        else:
+            print_table(_COLUMNS, member_rows(view, found))
+            click.echo(one_line(_summary(view)))
+            for finding in findings:
+                click.echo(one_line(f"{finding.level}: {finding.what}. To do: {finding.remedy}"))
 
 
 @cluster.command(
@@ -119,10 +118,10 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     cluster's streams, verifies the copy, and moves the data directory aside. Then start the node, and it is
     added. It is safe to repeat an interrupted adoption.
 
-    Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new positions
-    and times, and keeps the snapshots that it has already. If the cluster already has the first events of a stream,
-    only the later events are appended. If the cluster has different events in a stream of the same name, nothing is
-    written.
+    Adoption keeps streams, versions, events and snapshots, but not subscriptions. The cluster assigns new positions,
+    and keeps the snapshots that it has already. From feature level 2, each event's time is kept as its `occurred_at`.
+    If the cluster already has the first events of a stream, only the later events are appended. If the cluster has
+    different events in a stream of the same name, nothing is written.
     """
     body: dict[str, Any] = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
     if adopt is None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -25,7 +24,7 @@ from shoal_host.admin.cluster_client import (
 )
 from shoal_host.admin.diagnosis import diagnose
 from shoal_host.arguments.options import Target, examples, target_options
-from shoal_host.terminal.exits import ERROR, advice, one_line
+from shoal_host.terminal.exits import ERROR, advice, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_table
 
 if TYPE_CHECKING:
@@ -69,14 +68,13 @@ def doctor(config: str | None, *, target: Target, as_json: bool) -> None:
     """
     rows = asyncio.run(_run_checks(config, target))
     good = all(row.result != "FAILS" for row in rows)
-    if as_json:
-        print_json({"ok": good, "steps": [row._asdict() for row in rows]})
-    else:
-        print_table(("step", "result", "what", "to do"), rows)
-        warned = ", but see the warnings" if any(row.result == "warning" for row in rows) else ""
-        click.echo(f"no step fails{warned}" if good else "start by fixing the first step that fails")
-    if not good:
-        sys.exit(ERROR)
+    with exiting_with(0 if good else ERROR):
+        if as_json:
+            print_json({"ok": good, "steps": [row._asdict() for row in rows]})
+        else:
+            print_table(("step", "result", "what", "to do"), rows)
+            warned = ", but see the warnings" if any(row.result == "warning" for row in rows) else ""
+            click.echo(f"no step fails{warned}" if good else "start by fixing the first step that fails")
 
 
 async def _run_checks(config: str | None, target: Target) -> list[Check]:

@@ -10,7 +10,7 @@ import msgspec
 
 from shoal_host.arguments.options import data_dir_option, examples, json_option
 from shoal_host.local.data_dir import require_board
-from shoal_host.terminal.exits import DAMAGED, one_line
+from shoal_host.terminal.exits import DAMAGED, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_result
 from shoal_host.terminal.progress import LongWork
 
@@ -52,27 +52,26 @@ def verify(file: Path | None, *, key: str | None, data_dir: Path, as_json: bool)
     require_board(data_dir)
     with LongWork("verifying events") as work:
         found = check(data_dir, progress=lambda _what, count: work.advance(count - work.done))
-    if as_json:
-        print_json({"ok": found.ok} | msgspec.structs.asdict(found))
-    else:
-        for problem in found.problems:
-            click.echo(one_line(f"{problem.where}: {problem.what}"))
-        verdict = "the data is intact" if found.ok else f"{len(found.problems)} problems"
-        click.echo(
-            f"{verdict}: {found.stores} stores, {found.streams} streams, {found.events} events, "
-            f"{found.snapshots} snapshots, {found.subscriptions} subscriptions; "
-            f"journal: {found.segments} segments, {found.records} records"
-        )
-        for note in found.notes:
-            click.echo(one_line(note))
-        if found.pending:
+    with exiting_with(0 if found.ok else DAMAGED):
+        if as_json:
+            print_json({"ok": found.ok} | msgspec.structs.asdict(found))
+        else:
+            for problem in found.problems:
+                click.echo(one_line(f"{problem.where}: {problem.what}"))
+            verdict = "the data is intact" if found.ok else f"{len(found.problems)} problems"
             click.echo(
-                f"{found.pending} entries of the journal are not in the database yet; the next start puts them there"
+                f"{verdict}: {found.stores} stores, {found.streams} streams, {found.events} events, "
+                f"{found.snapshots} snapshots, {found.subscriptions} subscriptions; "
+                f"journal: {found.segments} segments, {found.records} records"
             )
-        if not found.ok:
-            click.echo(one_line(_advice(data_dir)))
-    if not found.ok:
-        sys.exit(DAMAGED)
+            for note in found.notes:
+                click.echo(one_line(note))
+            if found.pending:
+                click.echo(
+                    f"{found.pending} journal entries are not in the database yet; the next start puts them there"
+                )
+            if not found.ok:
+                click.echo(one_line(_advice(data_dir)))
 
 
 def _verify_file(path: Path, key: str | None, *, as_json: bool) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import shutil
-import sys
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from shoal_host.arguments.options import examples, json_option
-from shoal_host.terminal.exits import ERROR, one_line
+from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.signals import run_until_signalled
 
@@ -127,9 +126,8 @@ def lab(
             raise
         if data_dir is None and not report.violations:
             shutil.rmtree(directory)
-    _show(report, as_json=as_json)
-    if report.violations:
-        sys.exit(ERROR)
+    with exiting_with(ERROR if report.violations else 0):
+        _show(report, as_json=as_json)
 
 
 def _log(what: str) -> None:

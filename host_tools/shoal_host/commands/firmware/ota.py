@@ -25,7 +25,7 @@ from shoal_host.ota.plan import Plan, interrupt, read_plan
 from shoal_host.ota.rollout import roll_out
 from shoal_host.ota.single import SingleUpdate
 from shoal_host.ota.survey import device_status
-from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, one_line
+from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure, exiting_with, one_line
 from shoal_host.terminal.output import note, print_result
 
 
@@ -174,9 +174,8 @@ def status(*, logs: bool, target: Target, as_json: bool) -> None:
     except ShoalError as error:
         note(one_line(f"the state of the latest rollout cannot be read: {error}"))
     lines += _plan_lines(plan) if plan else ()
-    print_result({"boards": boards, "rollout": plan}, *lines, as_json=as_json)
-    if not all(isinstance(each, NotFound) for each in errors):
-        click.get_current_context().exit(UNAVAILABLE)
+    with exiting_with(0 if all(isinstance(each, NotFound) for each in errors) else UNAVAILABLE):
+        print_result({"boards": boards, "rollout": plan}, *lines, as_json=as_json)
 
 
 async def _query_members(

@@ -14,7 +14,7 @@ from shoal.errors import NotFound
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.subscriptions.subscription import parked, replay, skip
-from shoal_host.terminal.exits import ERROR, one_line
+from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 
 if TYPE_CHECKING:
@@ -203,9 +203,8 @@ def _add_shared_commands(group: click.Group, kind: Kind, example: str) -> None:
     @target_options
     def test(target: Target, name: str, *, as_json: bool) -> None:
         result = _use(kind, target, lambda connectors: connectors.test(name))
-        print_result(result, f"{result.target}: {result.error or 'ok'}", as_json=as_json)
-        if result.error is not None:
-            click.get_current_context().exit(ERROR)
+        with exiting_with(0 if result.error is None else ERROR):
+            print_result(result, f"{result.target}: {result.error or 'ok'}", as_json=as_json)
 
     @command("remove", f"Remove the {kind} NAME. Transferred events remain.", example)
     @_name
