@@ -42,7 +42,7 @@ def test_the_value_axis_has_distinct_labels_around_any_values(page, visit) -> No
     for low, high in constant + varying:
         ticks, labels = page.evaluate(
             """async ([low, high]) => {
-                const { valueTicks, formatValue } = await import("./page/scales.js");
+                const { valueTicks, formatValue } = await import("./page/charts/scales.js");
                 const { step, ticks } = valueTicks(low, high, 7);
                 return [ticks, ticks.map((tick) => formatValue(tick, "", step))];
             }""",
@@ -83,7 +83,7 @@ def test_the_time_axis_follows_the_zone_and_daylight_saving(
         page = context.new_page()
         page.goto(f"{node.url}/page/icon.svg")
         ticks = page.evaluate(
-            "async (range) => (await import('./scales.js')).timeTicks(...range.map(Date.parse), 4)",
+            "async (range) => (await import('./charts/scales.js')).timeTicks(...range.map(Date.parse), 4)",
             [since, until],
         )
     assert ",".join(str(label) for _, label in ticks) == labels

@@ -15,7 +15,7 @@ from shoal.http.protocol.context import Context
 from shoal.http.protocol.problems import MethodNotAllowed
 
 FILES: Final = Path(__file__).parents[1] / "page"
-PAGE_PATH: Final = re.compile(r"/|/page/(views/)?[a-z-]{1,40}\.(js|css|svg)")
+PAGE_PATH: Final = re.compile(r"/|/page/(charts/|views/)?[a-z-]{1,40}\.(js|css|svg)")
 
 _MEDIA: Final = {".html": "text/html", ".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 _HEADERS: Final = {

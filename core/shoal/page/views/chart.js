@@ -1,13 +1,13 @@
 // One chart in full width. The address holds its whole state.
 
 import { mayEverywhere } from "../api.js";
-import { Chart, keepLive } from "../chart.js";
-import { csvButton } from "../csv.js";
-import { addToDashboard } from "../dashboard.js";
+import { Chart, keepLive } from "../charts/chart.js";
+import { csvButton } from "../charts/csv.js";
+import { addToDashboard } from "../charts/dashboard.js";
+import { RANGES, rangeLinks } from "../charts/ranges.js";
+import { unitOf } from "../charts/sensors.js";
 import { day, timeOfDay } from "../format.js";
 import { field, form } from "../forms.js";
-import { RANGES, rangeLinks } from "../ranges.js";
-import { unitOf } from "../sensors.js";
 import { address, button, heading, hint, row, text } from "../widgets.js";
 import { askForAlarm } from "./alarms.js";
 

@@ -1,7 +1,7 @@
 // Searches events, and shows new ones as they come.
 
 import { inStore } from "../api.js";
-import { BOARD_PREFIX } from "../board-charts.js";
+import { BOARD_PREFIX } from "../charts/board.js";
 import { eventList } from "../event-list.js";
 import { field, searchForm } from "../forms.js";
 import { address, heading, link } from "../widgets.js";

@@ -1,16 +1,16 @@
 // The first view: the dashboard, a card for each stream that has values, and the board's own readings.
 
 import { get, inStore, session } from "../api.js";
-import { BOARD_PREFIX, boardCharts, findBoard, isAgents, isReading } from "../board-charts.js";
-import { Chart, keepLive } from "../chart.js";
-import { dashboard } from "../dashboard.js";
+import { BOARD_PREFIX, boardCharts, findBoard, isAgents, isReading } from "../charts/board.js";
+import { Chart, keepLive } from "../charts/chart.js";
+import { dashboard } from "../charts/dashboard.js";
+import { RANGES, rangeLinks } from "../charts/ranges.js";
+import { fieldCharts, fittingRange } from "../charts/sensors.js";
 import { h, patch } from "../dom.js";
 import { number } from "../format.js";
 import { select } from "../forms.js";
 import { onEvents } from "../live.js";
 import { coalesced, pause } from "../polling.js";
-import { RANGES, rangeLinks } from "../ranges.js";
-import { fieldCharts, fittingRange } from "../sensors.js";
 import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
 
 const PAGE_STREAMS = 12;

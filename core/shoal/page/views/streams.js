@@ -1,15 +1,15 @@
 // The list of streams, and one stream with its charts, its history, its snapshots and its aggregate.
 
 import { get, inStore, read } from "../api.js";
-import { Chart, keepLive } from "../chart.js";
-import { csvButton } from "../csv.js";
+import { Chart, keepLive } from "../charts/chart.js";
+import { csvButton } from "../charts/csv.js";
+import { RANGES, rangeLinks } from "../charts/ranges.js";
+import { fieldCharts, fittingRange } from "../charts/sensors.js";
 import { h } from "../dom.js";
 import { EVENT_COLUMNS, PAGE_EVENTS, streamLink } from "../event-list.js";
 import { count, duration, number, visible } from "../format.js";
 import { field, labelled, searchForm } from "../forms.js";
 import { region } from "../polling.js";
-import { RANGES, rangeLinks } from "../ranges.js";
-import { fieldCharts, fittingRange } from "../sensors.js";
 import { boardNowMs } from "../status.js";
 import { address, card, cards, heading, hint, json, link, payload, row, table, text, time } from "../widgets.js";
 import { appendButton } from "./append.js";

@@ -1,7 +1,7 @@
 // Finds the readings of the board agent, and defines their charts.
 
-import { inStore, read, session } from "./api.js";
-import { pointer } from "./fields.js";
+import { inStore, read, session } from "../api.js";
+import { pointer } from "../fields.js";
 
 export const BOARD_PREFIX = "board-";
 const MEASURED = "board_measured";

@@ -1,6 +1,6 @@
 // The axes of a chart.
 
-import { bytes, timeOfDay } from "./format.js";
+import { bytes, timeOfDay } from "../format.js";
 import { DAY_MS } from "./ranges.js";
 
 const SECONDS = [1, 5, 15, 30, 60, 120, 300, 900, 1800, 3600, 7200, 10_800, 21_600, 43_200];

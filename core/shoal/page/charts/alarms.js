@@ -1,7 +1,7 @@
 // Finds the alarms that concern a chart.
 
+import { status } from "../status.js";
 import { matches, sameField } from "./series.js";
-import { status } from "./status.js";
 
 /** The limits and texts that alarms watch for in `series`, and the periods in which they fired. */
 export function alarmsOf(series) {

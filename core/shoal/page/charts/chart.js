@@ -1,17 +1,17 @@
 // A live chart of lines or of bands of states. The pointer, a finger and the arrow keys choose a time to read.
 
-import { alarmsOf } from "./chart-alarms.js";
-import { h, patch } from "./dom.js";
-import { happenedMs } from "./fields.js";
-import { dateTime, duration, visible } from "./format.js";
-import { onEvents } from "./live.js";
+import { h, patch } from "../dom.js";
+import { happenedMs } from "../fields.js";
+import { dateTime, duration, visible } from "../format.js";
+import { onEvents } from "../live.js";
+import { coalesced, repeat } from "../polling.js";
+import { boardNowMs, status } from "../status.js";
+import { address, badge, hint, problem, row, stack, text } from "../widgets.js";
+import { alarmsOf } from "./alarms.js";
 import { bandShapes, box, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
-import { coalesced, repeat } from "./polling.js";
 import { RANGES } from "./ranges.js";
 import { clamp, formatValue, percent, timeTicks, valueTicks } from "./scales.js";
 import { Series } from "./series.js";
-import { boardNowMs, status } from "./status.js";
-import { address, badge, hint, problem, row, stack, text } from "./widgets.js";
 
 const CLOCK_SLACK_MS = 60_000;
 const RELOAD_MS = 300_000; // removals and corrected times do not arrive as live events

@@ -1,7 +1,7 @@
 // The lines of one query: read from the node, and then continued with live events.
 
-import { get, inStore } from "./api.js";
-import { happenedMs, keysOf, numberAt, pointer, valueAt } from "./fields.js";
+import { get, inStore } from "../api.js";
+import { happenedMs, keysOf, numberAt, pointer, valueAt } from "../fields.js";
 
 const SILENT_INTERVALS = 3.5;
 const MOST_LINES = 50;

@@ -1,6 +1,6 @@
 // Downloads what charts show.
 
-import { button, download } from "./widgets.js";
+import { button, download } from "../widgets.js";
 
 const VALUES = ["min", "max", "mean", "last", "count"];
 

@@ -1,7 +1,7 @@
 // The shapes in a chart. `x` and `y` turn times and values into percentages of its size.
 
-import { h } from "./dom.js";
-import { visible } from "./format.js";
+import { h } from "../dom.js";
+import { visible } from "../format.js";
 
 const INACTIVE = /^(false|off|closed|no|idle|clear)$/i;
 const COLOURS = 6;

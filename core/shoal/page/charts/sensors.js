@@ -1,8 +1,8 @@
 // Chooses charts and a time range for the streams that /v1/latest describes.
 
-import { keysOf } from "./fields.js";
+import { keysOf } from "../fields.js";
+import { boardNowMs } from "../status.js";
 import { RANGES } from "./ranges.js";
-import { boardNowMs } from "./status.js";
 
 const SHOWN_READINGS = 200;
 const FEWEST_READINGS = 10;

@@ -1,7 +1,7 @@
 // The time ranges that charts offer. Each one ends now.
 
-import { h } from "./dom.js";
-import { address } from "./widgets.js";
+import { h } from "../dom.js";
+import { address } from "../widgets.js";
 
 export const DAY_MS = 86_400_000;
 

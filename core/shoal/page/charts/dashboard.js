@@ -1,13 +1,13 @@
 // The dashboard: charts that the store keeps for every browser. Earlier releases kept "pins" in each browser.
 
-import { inStore, mayEverywhere, read, request, session } from "./api.js";
+import { inStore, mayEverywhere, read, request, session } from "../api.js";
+import { h, patch } from "../dom.js";
+import { keysOf } from "../fields.js";
+import { count } from "../format.js";
+import { ask, confirmed, field, labelled, select } from "../forms.js";
+import { coalesced, repeat } from "../polling.js";
+import { address, button, cards, hint, notice, problem, row, stack } from "../widgets.js";
 import { Chart } from "./chart.js";
-import { h, patch } from "./dom.js";
-import { keysOf } from "./fields.js";
-import { count } from "./format.js";
-import { ask, confirmed, field, labelled, select } from "./forms.js";
-import { coalesced, repeat } from "./polling.js";
-import { address, button, cards, hint, notice, problem, row, stack } from "./widgets.js";
 
 const POLL_MS = 5000;
 const ATTEMPTS = 5;
