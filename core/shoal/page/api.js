@@ -1,4 +1,4 @@
-// Calls the HTTP API with the token of this tab.
+// Calls the HTTP API with this tab's token.
 
 const ROLES = ["read", "append", "admin"];
 const TIMEOUT_MS = 60_000;
@@ -12,11 +12,11 @@ export const session = {
 	view: new AbortController(),
 };
 
-export const may = (role) => ROLES.indexOf(session.access.role) >= ROLES.indexOf(role);
-export const mayEverywhere = (role) => may(role) && session.access.streams.length === 0;
+export const hasRole = (role) => ROLES.indexOf(session.access.role) >= ROLES.indexOf(role);
+export const hasGlobalRole = (role) => hasRole(role) && session.access.streams.length === 0;
 export const authorization = () => (session.token ? { Authorization: `Bearer ${session.token}` } : {});
 
-/** The path of something in the chosen store. Paths are relative, so that the page works below a proxy's prefix. */
+/** A path in the selected store. Paths are relative, so that the page works below a proxy's prefix. */
 export const inStore = (...segments) => `v1/stores/${[session.store, ...segments].map(encodeURIComponent).join("/")}`;
 
 /** An error with the fields of a problem document. */
@@ -24,7 +24,7 @@ export class Problem extends Error {
 	constructor(fields) {
 		super(fields.detail[0].toUpperCase() + fields.detail.slice(1));
 		this.fields = fields;
-		this.temporary = fields.code === "unreachable" || fields.retryable;
+		this.retryable = fields.code === "unreachable" || fields.retryable;
 	}
 }
 
@@ -34,7 +34,7 @@ export function queryString(parameters = {}) {
 	return given.map(([name, value], index) => `${index ? "&" : "?"}${name}=${encodeURIComponent(value)}`).join("");
 }
 
-/** The decoded response. `body` is an object, or JSON text. Throws Problem. */
+/** Return the decoded response. `body` is an object or JSON text. Throws Problem. */
 export async function request(method, path, { query, body, reviver, signal, timeoutMs = TIMEOUT_MS } = {}) {
 	const call = new AbortController();
 	const abort = () => call.abort();
@@ -64,13 +64,14 @@ export async function request(method, path, { query, body, reviver, signal, time
 	throw new Problem({ code: "unreachable", detail: `A proxy responded with the status ${response.status}.` });
 }
 
-/** A request of the current view. Leaving the view cancels it, which frees one of the browser's few connections. */
+/** A GET request that is cancelled when the user leaves the view, to free the connection. */
 export const get = (path, query, reviver) => request("GET", path, { query, reviver, signal: session.view.signal });
 
-/** Read stored data from this node's own copy, which also works while its cluster has no quorum. */
-export const read = (path, query) => get(path, { ...query, consistency: "local" }, keepDigits);
+/** Read this node's own copy of the data, which also works without a quorum. */
+export const getLocal = (path, query, reviver) => get(path, { ...query, consistency: "local" }, reviver);
+export const read = (path, query) => getLocal(path, query, keepDigits);
 
-/** Keeps numbers that a double would round as raw JSON, in browsers that can. */
+/** Keeps numbers that a double would round as raw JSON, if the browser supports that. */
 function keepDigits(_key, value, context) {
 	const rounded = typeof value === "number" && context?.source.length > 15 && context.source !== String(value);
 	return rounded ? JSON.rawJSON(context.source) : value;

@@ -31,7 +31,7 @@ function tree({ nodes, edges }, current) {
 	const causes = new Map(edges.map((edge) => [edge.effect_position, edge.cause_position]));
 	const drawn = new Set();
 
-	// A single effect stands below its cause without indentation, so that a long chain fits a narrow screen.
+	// A single effect is not indented, so that a long chain fits a narrow screen.
 	function branch(position) {
 		if (drawn.has(position)) return h("div", { class: "box" }, "Back to ", text(events.get(position).event_type, 40));
 		drawn.add(position);

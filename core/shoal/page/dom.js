@@ -17,8 +17,8 @@ export function h(tag, attributes = {}, ...children) {
 }
 
 /**
- * Give `parent` new content, changing only what differs, so that focus, selection and scrolling are kept.
- * Existing elements are reused, so the new ones must have no handlers but `onclick`, and nobody may keep them.
+ * Update only the content of `parent` that differs, which preserves focus, selection and scrolling.
+ * Existing elements are reused. Do not keep references to `children`, or give them handlers other than `onclick`.
  */
 export function patch(parent, ...children) {
 	patchChildren(parent, h("div", {}, children));

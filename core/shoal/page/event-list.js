@@ -2,7 +2,7 @@
 
 import { read } from "./api.js";
 import { h, patch } from "./dom.js";
-import { happenedMs } from "./fields.js";
+import { eventMs } from "./fields.js";
 import { count, number } from "./format.js";
 import { onEvents } from "./live.js";
 import { coalesced, pause } from "./polling.js";
@@ -10,24 +10,24 @@ import { button, card, hint, link, problem, row, stack, table, tableRows, text, 
 
 export const PAGE_EVENTS = 25;
 const RETRY_MS = 2000;
-const MOST_REQUESTS = 20;
+const MAX_REQUESTS = 20;
 
 export const eventLink = (event) =>
 	link("event", { stream: event.stream_id, version: event.version }, text(event.event_type, 40));
 export const streamLink = (id) => link("stream", { id }, text(id, 40));
 
 export const EVENT_COLUMNS = {
-	Time: (event) => time(happenedMs(event)),
+	Time: (event) => time(eventMs(event)),
 	Type: eventLink,
 	Stream: (event) => streamLink(event.stream_id),
 	Version: (event) => number(event.version),
 	Data: (event) => h("code", { class: "excerpt" }, text(JSON.stringify(event.data) ?? event.data_content_type, 200)),
 };
 
-/** The newest events after the position `known`. The node ends a search early, so this may take several requests. */
+/** The newest events after the position `known`. The node limits each scan, so this may take several requests. */
 async function readBackward(path, query, known) {
 	const found = { events: [], next: query.after };
-	for (let requests = 0; requests < MOST_REQUESTS; requests++) {
+	for (let requests = 0; requests < MAX_REQUESTS; requests++) {
 		const page = await read(path, {
 			...query,
 			after: found.next,
@@ -42,7 +42,7 @@ async function readBackward(path, query, known) {
 	return found;
 }
 
-/** As readBackward, but usually with one request that returns only what is new. */
+/** Like readBackward, but usually needs one request, which returns only new events. */
 async function readSince(path, query, known) {
 	const page = known > 0 && (await read(path, { ...query, after: known, limit: PAGE_EVENTS }));
 	if (!page || page.next < page.head) return readBackward(path, query, known);
@@ -80,7 +80,7 @@ export function eventList({ path, query, olderLink, empty }, signal) {
 			patch(footer, !positions.length && hint(nothing), next > 1 && olderLink(next));
 		} catch (error) {
 			patch(footer, problem(error));
-			if (error.temporary || head > 0) update();
+			if (error.retryable || head > 0) update();
 			head = 0; // the store may have been restored to an earlier position
 			await pause(RETRY_MS);
 		}

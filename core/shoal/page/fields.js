@@ -1,7 +1,7 @@
 // Reads the time of events, and numbers in their data. A field is named by a JSON pointer, or by keys joined with dots.
 
 /** When an event happened. The node leaves `clock_time` out if it equals `timestamp`. */
-export const happenedMs = (event) => Date.parse(event.clock_time ?? event.timestamp);
+export const eventMs = (event) => Date.parse(event.clock_time ?? event.timestamp);
 
 export const pointer = (keys) => keys.map((key) => `/${key.replaceAll("~", "~0").replaceAll("/", "~1")}`).join("");
 
@@ -16,7 +16,7 @@ export function keysOf(field) {
 const DECIMAL = /^[ \t\r\n]*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?[ \t\r\n]*$/;
 const NUMBER_CHARACTERS = 64;
 
-/** The number that a value counts as, or null. This follows `number_at` in shoal/model/reads/series.py. */
+/** Convert a value to a number or null, like the node does. */
 function asNumber(value) {
 	const plain = value?.$sum !== undefined && Object.keys(value).length === 1 ? value.$sum : value;
 	const written = typeof plain === "string" && plain.length <= NUMBER_CHARACTERS && DECIMAL.test(plain);

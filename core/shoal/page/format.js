@@ -1,8 +1,8 @@
-// Turns numbers, times and users' text into what the page shows.
+// Formats numbers, times and untrusted text.
 
 const DECIMAL = new Intl.NumberFormat(undefined, { maximumFractionDigits: 2 });
 const SMALL = new Intl.NumberFormat(undefined, { maximumSignificantDigits: 3 });
-const two = (value) => String(value).padStart(2, "0");
+const pad = (value) => String(value).padStart(2, "0");
 
 export function number(value) {
 	const size = Math.abs(value);
@@ -24,17 +24,17 @@ export function duration(seconds) {
 }
 
 // Times are in the viewer's zone.
-export const day = (date) => `${date.getFullYear()}-${two(date.getMonth() + 1)}-${two(date.getDate())}`;
-export const timeOfDay = (date) => [date.getHours(), date.getMinutes(), date.getSeconds()].map(two).join(":");
+export const day = (date) => `${date.getFullYear()}-${pad(date.getMonth() + 1)}-${pad(date.getDate())}`;
+export const timeOfDay = (date) => [date.getHours(), date.getMinutes(), date.getSeconds()].map(pad).join(":");
 
 export function offset(date) {
 	const minutes = Math.round(Math.abs(date.getTimezoneOffset()));
-	return `${date.getTimezoneOffset() > 0 ? "-" : "+"}${two(Math.floor(minutes / 60))}:${two(minutes % 60)}`;
+	return `${date.getTimezoneOffset() > 0 ? "-" : "+"}${pad(Math.floor(minutes / 60))}:${pad(minutes % 60)}`;
 }
 
 export const dateTime = (date) => `${day(date)} ${timeOfDay(date)} ${offset(date)}`;
 
-/** At most `limit` characters. Controls that would reorder or hide text are shown as escapes. */
+/** Truncate to `limit` characters, and escape control characters that would reorder or hide text. */
 export function visible(text, limit) {
 	const escaped = (control) => `\\u${control.charCodeAt(0).toString(16).padStart(4, "0")}`;
 	const shown = text.slice(0, limit).replace(/(?![\n\t])[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu, escaped);

@@ -32,7 +32,7 @@ export function select(attributes, options, chosen) {
 	);
 }
 
-/** A form that calls `submit` with its values, and shows the error if that throws one. */
+/** A form that calls `submit` with its values, and shows any error. */
 export function form(content, action, submit, ...otherButtons) {
 	const submitButton = h("button", { type: "submit" }, action);
 	const errors = stack();
@@ -60,7 +60,7 @@ export function searchForm(content, submit) {
 }
 
 /** A form in a dialog, which closes when `submit` succeeds. */
-export function ask(title, content, action, submit) {
+export function openDialog(title, content, action, submit) {
 	const dialog = h("dialog", { "aria-labelledby": "dialog-title", onclose: () => dialog.remove() });
 	async function submitAndClose(values) {
 		await submit(values);
@@ -78,7 +78,7 @@ export function ask(title, content, action, submit) {
 	dialog.showModal();
 }
 
-/** A button that explains the consequence of `act`, and asks first. */
-export function confirmed(label, consequence, act) {
-	return button(label, () => ask(`${label}?`, h("p", {}, consequence), label, act));
+/** A button that explains `act` and asks for confirmation. */
+export function confirmButton(label, consequence, act) {
+	return button(label, () => openDialog(`${label}?`, h("p", {}, consequence), label, act));
 }

@@ -1,11 +1,11 @@
-// Follows the events of a store for all tabs of a browser, which allows only six connections to a host.
+// Follows the events of a store for all tabs, because a browser allows only six connections to a host.
 // Tabs share a connection only if they have the same token, so no tab gets events that it may not read.
 
 const BATCH_MS = 200;
 const BATCH_EVENTS = 200;
 const BATCH_CHARACTERS = 250_000;
 const RETRY_MS = 1000;
-const SILENCE_MS = 45_000; // three of the node's heartbeats
+const TIMEOUT_MS = 45_000; // three of the node's heartbeats
 
 const feeds = new Map();
 
@@ -15,7 +15,7 @@ class Feed {
 	#characters = 0;
 	#connection = null;
 
-	/** Runs while there are ports. Each connection begins at the head, since tabs read what they have missed. */
+	/** Runs while there are ports. Each connection starts at the head, and the tabs load what they missed. */
 	async run(source) {
 		const batches = setInterval(() => this.#events.length && this.#send(false), BATCH_MS);
 		while (this.ports.size) {
@@ -28,13 +28,13 @@ class Feed {
 		clearInterval(batches);
 	}
 
-	leave(port) {
+	remove(port) {
 		if (this.ports.delete(port) && !this.ports.size) this.#connection.abort();
 	}
 
 	async #follow({ url, headers }) {
 		const newest = await this.#fetch(`${url}?consistency=local&direction=backward&limit=1`, headers);
-		const { head } = await this.#inTime(newest.json());
+		const { head } = await this.#withTimeout(newest.json());
 		const live = await this.#fetch(`${url}?consistency=local&after=${head}`, {
 			...headers,
 			Accept: "text/event-stream",
@@ -42,9 +42,9 @@ class Feed {
 		this.#send(true);
 		const reader = live.body.pipeThrough(new TextDecoderStream()).getReader();
 		let rest = "";
-		// Nobody can read a flood of events, and sending it would slow the node down: skip ahead instead.
+		// If events arrive too fast, reconnect at the head. Streaming them all would slow the node down.
 		while (this.#events.length < BATCH_EVENTS && this.#characters < BATCH_CHARACTERS) {
-			const { value, done } = await this.#inTime(reader.read());
+			const { value, done } = await this.#withTimeout(reader.read());
 			if (done) return;
 			this.#characters += value.length;
 			const lines = (rest + value).split("\n");
@@ -55,14 +55,16 @@ class Feed {
 	}
 
 	async #fetch(url, headers) {
-		const response = await this.#inTime(fetch(url, { headers, cache: "no-store", signal: this.#connection.signal }));
+		const response = await this.#withTimeout(
+			fetch(url, { headers, cache: "no-store", signal: this.#connection.signal }),
+		);
 		if (!response.ok) throw new Error(`status ${response.status}`);
 		return response;
 	}
 
-	/** A board that loses its power does not close its connections. */
-	#inTime(promise) {
-		const timer = setTimeout(() => this.#connection.abort(), SILENCE_MS);
+	/** A timeout is needed, because a board that loses power does not close its connections. */
+	#withTimeout(promise) {
+		const timer = setTimeout(() => this.#connection.abort(), TIMEOUT_MS);
 		return promise.finally(() => clearTimeout(timer));
 	}
 
@@ -75,7 +77,7 @@ class Feed {
 
 /** A tab sends the source that it wants to follow, or null. */
 function subscribe(port, source) {
-	for (const feed of feeds.values()) feed.leave(port);
+	for (const feed of feeds.values()) feed.remove(port);
 	if (!source) return;
 	const key = JSON.stringify(source);
 	if (feeds.has(key)) {

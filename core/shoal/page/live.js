@@ -7,7 +7,7 @@ const script = new URL("live-worker.js", import.meta.url);
 const port = window.SharedWorker ? new SharedWorker(script).port : new Worker(script);
 const listeners = new Set();
 
-/** Call `listener` with `{events, gap}` until `signal` is aborted. After a gap, the view has to read again. */
+/** Call `listener` with `{events, gap}` until `signal` is aborted. After a gap, the view must reload. */
 export function onEvents(signal, listener) {
 	if (signal.aborted) return;
 	listeners.add(listener);

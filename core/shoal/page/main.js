@@ -1,6 +1,6 @@
-// Signs in, and shows the view that the address names.
+// Signs in, and shows the view that the URL names.
 
-import { get, mayEverywhere, queryString, session, signOut } from "./api.js";
+import { get, hasGlobalRole, queryString, session, signOut } from "./api.js";
 import { patch } from "./dom.js";
 import { select } from "./forms.js";
 import { pause } from "./polling.js";
@@ -12,8 +12,8 @@ import { button, heading, hint, problem, stack } from "./widgets.js";
 const RETRY_MS = 2000;
 const PRELOAD_MS = 5000;
 
-// A view takes the parameters of the address and a signal that is aborted when it is left, and returns its content.
-// Each section has a module that exports these views, with the suffix `View`.
+// A view is a function of the URL's parameters and a signal that is aborted when the user leaves the view.
+// Each section's module exports these views with the suffix `View`.
 const SECTIONS = {
 	now: ["now"],
 	chart: ["chart"],
@@ -33,14 +33,14 @@ const loadSection = (section) =>
 
 const main = document.querySelector("main");
 
-/** The result of `attempt`. Errors are shown, and temporary ones are retried. After any other error, it is undefined. */
-async function persistently(attempt, signal) {
+/** Return the result of `attempt`, or undefined after a permanent error. Every error is shown. */
+async function withRetries(attempt, signal) {
 	while (!signal.aborted) {
 		try {
 			return await attempt();
 		} catch (error) {
 			if (!signal.aborted) main.replaceChildren(stack(heading("This cannot be shown"), problem(error)));
-			if (!error.temporary) return;
+			if (!error.retryable) return;
 			await pause(RETRY_MS);
 		}
 	}
@@ -53,7 +53,7 @@ async function showView(event) {
 	const [, name, query] = location.hash.match(/^#\/(\w+)(.*)/) ?? [];
 	const named = Object.keys(SECTIONS).find((each) => SECTIONS[each].includes(name));
 	// A witness, or a node that has not joined its cluster yet, has no readings to show.
-	const section = named ?? (mayEverywhere("read") && !session.info.stores.length ? "cluster" : "now");
+	const section = named ?? (hasGlobalRole("read") && !session.info.stores.length ? "cluster" : "now");
 	async function render() {
 		const view = (await loadSection(section))[`${named ? name : section}View`];
 		return !signal.aborted && view(Object.fromEntries(new URLSearchParams(query)), signal);
@@ -63,7 +63,7 @@ async function showView(event) {
 	}
 	document.querySelector("dialog")?.close();
 	main.replaceChildren(hint("Loading…"));
-	const content = await persistently(render, signal);
+	const content = await withRetries(render, signal);
 	if (signal.aborted) return;
 	if (content) main.replaceChildren(stack(content));
 	document.title = `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal`;
@@ -100,11 +100,11 @@ async function openSession() {
 	return session;
 }
 
-if (await persistently(openSession, session.view.signal)) {
+if (await withRetries(openSession, session.view.signal)) {
 	showHeader();
 	addEventListener("hashchange", showView);
 	showView();
 	watchStatus(document.querySelector("#status"));
-	// The other views do not delay the first, but are loaded early in case the node goes down. showView reports failures.
+	// Preload the other views, in case the node goes down. showView reports failures.
 	setTimeout(() => Promise.allSettled(Object.keys(SECTIONS).map(loadSection)), PRELOAD_MS);
 }

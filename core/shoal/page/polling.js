@@ -1,4 +1,4 @@
-// Keeps parts of the page up to date, without ever having two requests for the same part in flight.
+// Keeps parts of the page up to date. Each part has at most one request in flight.
 
 import { patch } from "./dom.js";
 import { hint, problem, stack } from "./widgets.js";
@@ -19,24 +19,24 @@ export async function repeat(signal, pauseMs, step) {
 	}
 }
 
-/** Wrap `work` so that all calls while it runs lead to one more run. */
+/** Wrap `work` so that any number of calls during a run cause one more run. */
 export function coalesced(work) {
 	let running = null;
-	let wanted = false;
+	let pending = false;
 	async function run() {
-		while (wanted) {
-			wanted = false;
+		while (pending) {
+			pending = false;
 			await work();
 		}
 	}
 	return () => {
-		wanted = true;
+		pending = true;
 		running ??= run().finally(() => (running = null));
 		return running;
 	};
 }
 
-/** An element that shows what `render` returns, or its error, each time its method `refresh` is called. */
+/** An element whose method `refresh` shows the result of `render`, or its error. */
 export function region(render) {
 	const element = stack(hint("Loading…"));
 	element.refresh = coalesced(async () => patch(element, await render().catch(problem)));

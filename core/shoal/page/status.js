@@ -1,36 +1,36 @@
-// Watches the node, its cluster, its clock, its alarms and its connectors, and shows what is wrong above every view.
+// Polls the cluster, the clock, the alarms and the connectors, and shows warnings above every view.
 
-import { inStore, mayEverywhere, request } from "./api.js";
+import { hasGlobalRole, inStore, request } from "./api.js";
 import { patch } from "./dom.js";
 import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
 import { link, stack, text, warning } from "./widgets.js";
 
-const SILENT = "The node does not respond, so this page may be out of date. It keeps trying.";
-const LATE_MS = 1400;
+const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
+const SLOW_MS = 1400;
 const SHOWN_ALARMS = 3;
 
-/** The latest cluster and alarms, and how far the node's clock is ahead. Dispatches an event for each of the three. */
+/** The cluster, the alarms and the offset of the node's clock. Each update dispatches an event. */
 export const status = Object.assign(new EventTarget(), { cluster: null, alarms: [], aheadMs: 0 });
 
 /** Events carry the node's time, which may differ from the viewer's. */
-export const boardNowMs = () => Date.now() + status.aheadMs;
+export const nodeNowMs = () => Date.now() + status.aheadMs;
 
 export function watchStatus(parent) {
 	watch(parent, 500, clusterWarnings);
 	watch(parent, 30_000, clockWarning);
-	if (mayEverywhere("read")) watch(parent, 3000, alarmWarnings);
-	if (mayEverywhere("read")) watch(parent, 5000, connectorWarnings);
+	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings);
+	if (hasGlobalRole("read")) watch(parent, 5000, connectorWarnings);
 }
 
-function watch(parent, pauseMs, look) {
+function watch(parent, pauseMs, check) {
 	const element = parent.appendChild(stack());
 	repeat(null, pauseMs, async () => {
 		try {
-			patch(element, await look(element));
+			patch(element, await check(element));
 		} catch (error) {
 			// Earlier warnings stay while the node or its leader is unreachable, which clusterWarnings reports.
-			if (!error.temporary) patch(element, warning(text(error.message, 300)));
+			if (!error.retryable) patch(element, warning(text(error.message, 300)));
 		}
 	});
 }
@@ -41,41 +41,41 @@ function setCluster(cluster) {
 }
 
 async function clusterWarnings(element) {
-	const late = setTimeout(() => patch(element, warning(SILENT)), LATE_MS);
+	const timer = setTimeout(() => patch(element, warning(NO_RESPONSE)), SLOW_MS);
 	try {
 		setCluster(await request("GET", "v1/cluster", { timeoutMs: 5000 }));
 	} catch (error) {
 		setCluster(null);
-		return warning(error.fields?.code === "unreachable" ? SILENT : text(error.message, 300));
+		return warning(error.fields?.code === "unreachable" ? NO_RESPONSE : text(error.message, 300));
 	} finally {
-		clearTimeout(late);
+		clearTimeout(timer);
 	}
-	const { members, mode, quorum, disk_full, conflict, status: trouble } = status.cluster;
+	const { members, mode, quorum, disk_full, conflict, status: problem } = status.cluster;
 	const sentences = [
 		...members.filter((member) => !member.alive).map((member) => `${member.id} is unreachable.`),
 		quorum.margin < 0 &&
 			`${mode === "jetstream" ? "NATS is unavailable" : "Too few nodes respond"}, so no events can be stored.`,
 		disk_full && "The disk is full, so appends are refused.",
-		conflict || trouble,
+		conflict || problem,
 	].filter(Boolean);
 	return sentences.length > 0 && warning(text(sentences.join(" "), 1000));
 }
 
 async function clockWarning() {
 	patch(document.querySelector("#zone"), `Times are in this device's zone, UTC${offset(new Date())}.`);
-	const askedMs = Date.now();
+	const sentMs = Date.now();
 	const timeMs = Date.parse((await request("GET", "v1/cluster/time")).time);
 	// The node read its clock at some point during the request.
-	if (timeMs < askedMs + status.aheadMs - 1000 || timeMs > boardNowMs() + 1000) {
+	if (timeMs < sentMs + status.aheadMs - 1000 || timeMs > nodeNowMs() + 1000) {
 		status.aheadMs = timeMs - Date.now();
 		status.dispatchEvent(new Event("clock"));
 	}
-	const apartS = Math.abs(status.aheadMs) / 1000;
+	const skewS = Math.abs(status.aheadMs) / 1000;
 	return (
-		apartS > 60 &&
+		skewS > 60 &&
 		warning(
 			link("board", {}, "The board's clock"),
-			` is ${duration(apartS)} ${status.aheadMs > 0 ? "ahead of" : "behind"} this device's.`,
+			` is ${duration(skewS)} ${status.aheadMs > 0 ? "ahead of" : "behind"} this device's.`,
 		)
 	);
 }

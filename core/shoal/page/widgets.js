@@ -10,7 +10,7 @@ export const address = (view, parameters) => `#/${view}${queryString(parameters)
 export const link = (view, parameters, ...content) => h("a", { href: address(view, parameters) }, content);
 export const button = (label, onclick) => h("button", { type: "button", onclick }, label);
 
-/** Users' text, shortened, and isolated so that its direction does not affect its neighbours. */
+/** Untrusted text, truncated. Its writing direction does not affect the text around it. */
 export const text = (value, limit = 80) => h("bdi", {}, visible(String(value), limit));
 export const time = (value) => h("time", {}, dateTime(new Date(value)));
 export const badge = (good, label) => h("span", { class: good ? "badge" : "badge warning" }, label);
@@ -18,7 +18,7 @@ export const notice = (...content) => h("p", { class: "notice" }, content);
 export const warning = (...content) => h("p", { class: "notice warning" }, content);
 export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, text(error.message, 600));
 
-/** An explanation by the page itself. Text between backticks is shown as code. */
+/** A help text. Text between backticks is shown as code. */
 export function hint(...content) {
 	const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 	return h(

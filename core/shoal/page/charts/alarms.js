@@ -1,4 +1,4 @@
-// Finds the alarms that concern a chart.
+// Finds the alarms that apply to a chart.
 
 import { status } from "../status.js";
 import { matches, sameField } from "./series.js";

@@ -6,29 +6,29 @@ import { pointer } from "../fields.js";
 export const BOARD_PREFIX = "board-";
 const MEASURED = "board_measured";
 const SUMMARISED = "board_minute_summarised";
-const MOST_OF_A_KIND = 3;
+const MAX_PER_KIND = 3;
 
-/** Whether an event is the agent's. Any token can append these types, but only to the streams that it was given. */
+/** Whether the agent appended an event. The stream is checked too, because any token can use these types. */
 export const isReading = ({ stream_id, event_type }, types = [MEASURED, SUMMARISED]) =>
 	stream_id.startsWith(BOARD_PREFIX) && types.includes(event_type);
 
-/** The same for an item of /v1/latest. */
-export const isAgents = ({ stream_id, fields }, types) =>
+/** Like isReading, for a stream from /v1/latest. */
+export const isAgentStream = ({ stream_id, fields }, types) =>
 	fields.some(({ type }) => isReading({ stream_id, event_type: type }, types));
 
 /** The streams of all boards, and the one to show with its latest readings. This node's board is preferred. */
 export async function findBoard(wanted) {
 	const { streams } = await read(inStore("latest"), { prefix: BOARD_PREFIX, limit: 200 });
-	const boards = streams.filter((each) => isAgents(each, [MEASURED]));
+	const boards = streams.filter((each) => isAgentStream(each, [MEASURED]));
 	const named = (id) => boards.find(({ stream_id }) => stream_id === id);
 	const shown = named(wanted) ?? named(BOARD_PREFIX + session.info.node.node_id) ?? boards[0];
 	const page = shown && (await read(inStore("streams", shown.stream_id), { direction: "backward", limit: 16 }));
 	return { boards, shown, readings: page?.events.filter((event) => event.event_type === MEASURED) ?? [] };
 }
 
-const namesIn = (object) => Object.keys(object ?? {}).slice(0, MOST_OF_A_KIND);
+const namesIn = (object) => Object.keys(object ?? {}).slice(0, MAX_PER_KIND);
 
-/** The usual number of seconds between readings, which are given newest first. */
+/** The median interval of `readings`, which are sorted newest first. */
 function intervalS(readings) {
 	const times = readings.map(({ data }) => data?.measured_epoch_us / 1e6);
 	const distances = times

@@ -1,11 +1,11 @@
-// A live chart of lines or of bands of states. The pointer, a finger and the arrow keys choose a time to read.
+// A live chart of lines or of bands of states. Mouse, touch and the arrow keys move its cursor.
 
 import { h, patch } from "../dom.js";
-import { happenedMs } from "../fields.js";
+import { eventMs } from "../fields.js";
 import { dateTime, duration, visible } from "../format.js";
 import { onEvents } from "../live.js";
 import { coalesced, repeat } from "../polling.js";
-import { boardNowMs, status } from "../status.js";
+import { nodeNowMs, status } from "../status.js";
 import { address, badge, hint, problem, row, stack, text } from "../widgets.js";
 import { alarmsOf } from "./alarms.js";
 import { bandShapes, box, label, lineShapes, lineStyle, path, stateStyle } from "./plot.js";
@@ -34,16 +34,16 @@ export class Chart {
 	#tip = h("div", { class: "tip" });
 	#caption = stack();
 	#plot = h("svg", { role: "img", tabindex: 0 }, this.#shapes, this.#labels, this.#cursor);
-	#chosenMs = null;
+	#cursorMs = null;
 	#pressed = null;
-	#dueMs = 0;
+	#reloadMs = 0;
 	#width = 0;
 	#view;
 	error = null;
 
 	/**
 	 * `lines` are arguments for Series, and the scale includes `floor`. `range` is a length in ms or `{from, until}`.
-	 * The large chart has `zoom`, which gets a dragged range, and `toggle`, which gets a label that was pressed.
+	 * The large chart calls `zoom` with a dragged range, and `toggle` with a clicked label.
 	 */
 	constructor({ title, lines, unit = "", floor = Infinity, control, small, zoom, toggle, hidden }, range) {
 		Object.assign(this, { title, floor, small, zoom, toggle, range, unit: visible(unit ?? "", 20) });
@@ -51,11 +51,11 @@ export class Chart {
 		this.lengthMs = range.until - range.from || range;
 		const long = this.lengthMs > RANGES.get("Hour");
 		this.series = lines.map((line) => new Series({ ...line, query: (long && line.coarse) || line.query }));
-		const [{ query, about, ...other }] = lines;
+		const [{ query, info, ...other }] = lines;
 		const plain = lines.length === 1 && !Object.keys(other).length;
 		this.href = address("chart", {
-			...(plain ? query : { lines: JSON.stringify(lines.map(({ about, ...line }) => line)) }),
-			title: about ? null : title, // a field's name does not say which stream it is from
+			...(plain ? query : { lines: JSON.stringify(lines.map(({ info, ...line }) => line)) }),
+			title: info ? null : title, // a field's name does not say which stream it is from
 			unit,
 			range: [...RANGES].find(([, ms]) => ms === range)?.[0],
 		});
@@ -68,7 +68,7 @@ export class Chart {
 	}
 
 	async load() {
-		const now = boardNowMs();
+		const now = nodeNowMs();
 		const { from = now - this.range, until = now + Math.min(CLOCK_SLACK_MS, this.range / 10) } = this.range;
 		const range = this.range === Infinity ? {} : { from: iso(from), until: iso(until) };
 		try {
@@ -77,7 +77,7 @@ export class Chart {
 		} catch (error) {
 			this.error = error;
 		}
-		this.#dueMs = Date.now() + (this.sampled || this.error?.temporary ? boardNowMs() - now : RELOAD_MS);
+		this.#reloadMs = Date.now() + (this.sampled || this.error?.retryable ? nodeNowMs() - now : RELOAD_MS);
 		this.draw();
 	}
 
@@ -87,16 +87,16 @@ export class Chart {
 
 	/** Whether the chart has to be loaded again. */
 	get stale() {
-		return Date.now() >= this.#dueMs || this.series.some((series) => series.stale);
+		return Date.now() >= this.#reloadMs || this.series.some((series) => series.stale);
 	}
 
 	add({ events, gap }) {
-		const { from = -Infinity, until = boardNowMs() + CLOCK_SLACK_MS } = this.range;
+		const { from = -Infinity, until = nodeNowMs() + CLOCK_SLACK_MS } = this.range;
 		let changed = false;
 		for (const series of this.series) {
 			series.stale ||= gap;
 			for (const event of events)
-				if (happenedMs(event) >= from && happenedMs(event) <= until) changed = series.add(event) || changed;
+				if (eventMs(event) >= from && eventMs(event) <= until) changed = series.add(event) || changed;
 		}
 		if (changed) this.draw();
 	}
@@ -104,14 +104,14 @@ export class Chart {
 	draw() {
 		const all = this.series.flatMap((series) => series.lines);
 		const lines = all.filter((line) => !this.hidden.has(line.label));
-		// The leader's clock gives events their time, and may be a little ahead of this node's.
-		const now = Math.max(boardNowMs(), ...all.map(({ points }) => points.at(-1)?.ms ?? 0));
+		// Timestamps come from the leader's clock, which may be ahead of this node's.
+		const now = Math.max(nodeNowMs(), ...all.map(({ points }) => points.at(-1)?.ms ?? 0));
 		const first = Math.min(now - 60_000, ...all.map(({ points }) => points[0]?.start ?? now));
 		const { from = this.range === Infinity ? first : now - this.range, until = now } = this.range;
 		const end = Math.min(now, until);
 		Object.assign(this, { from, until });
 		for (const line of all) line.dropBefore(from);
-		const points = lines.flatMap((line) => line.points.filter(({ ms }) => ms + line.silentMs >= from));
+		const points = lines.flatMap((line) => line.points.filter(({ ms }) => ms + line.maxGapMs >= from));
 		const values = points.flatMap(({ min, max, last }) => [min, max, last]);
 		const states = typeof values[0] === "string" ? [...new Set(values)].sort() : null;
 		const alarms = alarmsOf(this.series);
@@ -120,7 +120,7 @@ export class Chart {
 		const style = (line) => (states ? "" : lineStyle(all.indexOf(line)));
 		this.#view = { lines, end, x, style, firings, rules: alarms.texts };
 
-		let [shapes, labels, ticks, summary] = [[], [], [], this.#whyEmpty()];
+		let [shapes, labels, ticks, summary] = [[], [], [], this.#emptyText()];
 		if (states) {
 			[shapes, labels] = bandShapes(lines, states, end, x, this.#width);
 			summary = `States: ${visible(states.join(", "), 200)}`;
@@ -159,8 +159,8 @@ export class Chart {
 		const { lines, end, x, style } = this.#view;
 		const [min, max] = [Math.min, Math.max].map((pick) => values.reduce((a, b) => pick(a, b)));
 		// A distant limit would flatten the line, so it is only named at the edge.
-		const reach = Math.max(4 * (max - min), Math.abs(max));
-		const near = limits.map(({ value }) => value).filter((value) => value >= min - reach && value <= max + reach);
+		const margin = Math.max(4 * (max - min), Math.abs(max));
+		const near = limits.map(({ value }) => value).filter((value) => value >= min - margin && value <= max + margin);
 		const parts = this.zoom ? 7 : this.small ? 2 : 3;
 		const { step, ticks } = valueTicks(Math.min(this.floor, min, ...near), Math.max(max, ...near), parts);
 		const y = (value) => percent(value, ticks.at(-1), ticks[0]);
@@ -186,7 +186,7 @@ export class Chart {
 		return visible(formatValue(value, this.unit, this.#view.step), 60);
 	}
 
-	#whyEmpty() {
+	#emptyText() {
 		const series = this.series.find(({ response }) => response.numeric_fields);
 		if (!series) return "No values in this time. Try a longer range";
 		const others = series.response.numeric_fields.map((name) => visible(name, 40)).join(", ");
@@ -203,7 +203,7 @@ export class Chart {
 			line.label && h("small", {}, style(line) && key(style(line)), text(line.label, 40), " "),
 			h("strong", {}, h("bdi", {}, point ? this.#format(point.last) : "–")),
 			ageMs > 15_000 && h("small", {}, ` ${duration(ageMs / 1000)} ago `),
-			ageMs > Math.max(60_000, line.silentMs) && badge(false, "silent"),
+			ageMs > Math.max(60_000, line.maxGapMs) && badge(false, "silent"),
 		];
 		if (!this.toggle || !line.label) return h("span", {}, content);
 		const pressed = String(!this.hidden.has(line.label));
@@ -212,7 +212,7 @@ export class Chart {
 
 	#describe(hasValues, summary) {
 		if (this.error) return problem(this.error);
-		if (!this.#dueMs) return hint("Loading…");
+		if (!this.#reloadMs) return hint("Loading…");
 		const notes = [
 			(!this.small || !hasValues) && h("span", {}, summary),
 			alarmNames(this.#view.firings),
@@ -225,13 +225,13 @@ export class Chart {
 
 	#drawCursor() {
 		const { lines, x, y, style, firings } = this.#view;
-		const ms = this.#chosenMs;
+		const ms = this.#cursorMs;
 		const read = lines.flatMap((line) => {
 			const point = ms !== null && line.points.findLast(({ start }) => start <= ms);
-			return point && ms - point.ms <= line.silentMs ? [{ line, ...point }] : [];
+			return point && ms - point.ms <= line.maxGapMs ? [{ line, ...point }] : [];
 		});
 		const dot = ({ line, ms: at, mean, last }) =>
-			path(`dots ${style(line)}`, line.held ? `M${x(ms)},${y(last)}h0.01` : `M${x(at)},${y(mean)}h0.01`);
+			path(`dots ${style(line)}`, line.stepped ? `M${x(ms)},${y(last)}h0.01` : `M${x(at)},${y(mean)}h0.01`);
 		const { from, to } = this.#pressed ?? {};
 		patch(
 			this.#cursor,
@@ -262,7 +262,7 @@ export class Chart {
 				(a, b) => a - b,
 			);
 		const choose = (ms = null, announced = false) => {
-			this.#chosenMs = ms;
+			this.#cursorMs = ms;
 			this.#tip.ariaLive = announced ? "polite" : "off";
 			this.#drawCursor();
 		};
@@ -295,11 +295,11 @@ export class Chart {
 			this.#pressed = null;
 			choose();
 		};
-		// A finger covers what it points at, so the values stay after it is lifted.
+		// A finger hides the chart, so keep the values after a touch ends.
 		plot.onpointerleave = ({ pointerType }) => pointerType === "mouse" && choose();
 		plot.onkeydown = (event) => {
 			const all = times();
-			const ms = this.#chosenMs ?? all.at(-1);
+			const ms = this.#cursorMs ?? all.at(-1);
 			const [ArrowLeft, ArrowRight] = [all.findLast((each) => each < ms) ?? ms, all.find((each) => each > ms) ?? ms];
 			const targets = { ArrowLeft, ArrowRight, Home: all[0], End: all.at(-1), Escape: null };
 			if (!(event.key in targets) || event.altKey || event.metaKey) return;
@@ -316,12 +316,12 @@ export class Chart {
 
 /** Keep the charts that `charts` returns up to date. Returns a function that loads new ones at once. */
 export function keepLive(charts, signal) {
-	// Two requests at a time leave the node time for appends, and the browser connections for other requests.
+	// Load two charts at a time, to spare the node and the browser's connections.
 	const load = coalesced(() => {
-		const waiting = charts().filter((chart) => chart.stale);
+		const queue = charts().filter((chart) => chart.stale);
 		async function work() {
-			while (waiting.length && !signal.aborted) {
-				const chart = waiting.shift();
+			while (queue.length && !signal.aborted) {
+				const chart = queue.shift();
 				if (charts().includes(chart)) await chart.load();
 			}
 		}

@@ -1,10 +1,10 @@
-// Downloads what charts show.
+// Exports the data of charts as CSV.
 
 import { button, download } from "../widgets.js";
 
 const VALUES = ["min", "max", "mean", "last", "count"];
 
-// A spreadsheet would run a text that starts like a formula.
+// A spreadsheet would evaluate text that starts like a formula.
 const cell = (value) =>
 	typeof value === "string" ? `"${value.replace(/^\s*[=+@-]|^[\t\r]/, "'$&").replaceAll('"', '""')}"` : value;
 

@@ -1,10 +1,10 @@
 // The dashboard: charts that the store keeps for every browser. Earlier releases kept "pins" in each browser.
 
-import { inStore, mayEverywhere, read, request, session } from "../api.js";
+import { hasGlobalRole, inStore, read, request, session } from "../api.js";
 import { h, patch } from "../dom.js";
 import { keysOf } from "../fields.js";
 import { count } from "../format.js";
-import { ask, confirmed, field, labelled, select } from "../forms.js";
+import { confirmButton, field, labelled, openDialog, select } from "../forms.js";
 import { coalesced, repeat } from "../polling.js";
 import { address, button, cards, hint, notice, problem, row, stack } from "../widgets.js";
 import { Chart } from "./chart.js";
@@ -16,7 +16,7 @@ const TITLE_CHARACTERS = 80;
 const keyOf = ({ query }) => JSON.stringify([query.stream, query.stream_pattern, query.type, query.field]);
 const shortened = (title) => [...title].slice(0, TITLE_CHARACTERS).join("");
 
-/** Apply `edit` to the newest charts. If somebody else saves first, it is applied again, so both changes are kept. */
+/** Apply `edit` to the newest charts. Retry after a conflict, so that both changes are kept. */
 async function change(edit) {
 	const path = inStore("dashboard");
 	for (let attempt = 1; ; attempt++) {
@@ -46,30 +46,32 @@ export function addToDashboard({ title, unit, query: { stream, stream_pattern, t
 		location.assign(address("now"));
 	}
 	const content = () => [hint("The chart appears in Now, in every browser."), titleAndUnit({ title, unit })];
-	return mayEverywhere("admin") && button("Add to dashboard", () => ask("Add to dashboard", content(), "Add", add));
+	return (
+		hasGlobalRole("admin") && button("Add to dashboard", () => openDialog("Add to dashboard", content(), "Add", add))
+	);
 }
 
-function askToEdit(chart, index, total, refresh) {
+function openEditDialog(chart, index, total, refresh) {
 	const indexIn = (charts) => charts.findIndex((each) => keyOf(each) === keyOf(chart));
 	const save = ({ title, unit, position }) =>
 		change((charts) => {
 			const from = indexIn(charts);
 			if (from < 0) throw new Error("Somebody has removed this chart meanwhile. Add it again from its stream.");
-			// What the user left alone keeps its newest value, which somebody else may have set.
+			// Write only the edited fields, because somebody else may have changed the others.
 			const [edited] = charts.splice(from, 1);
 			if (title !== chart.title) edited.title = title;
 			if (unit !== chart.unit) edited.unit = unit;
 			return charts.toSpliced(Number(position) === index ? from : position, 0, edited);
 		});
 	const remove = () => change((charts) => charts.filter((each) => keyOf(each) !== keyOf(chart))).then(refresh);
-	function askToRemove({ target }) {
+	function confirmRemoval({ target }) {
 		target.closest("dialog").remove();
-		ask("Remove chart?", h("p", {}, "It disappears from every browser. Its events are kept."), "Remove", remove);
+		openDialog("Remove chart?", h("p", {}, "It disappears from every browser. Its events are kept."), "Remove", remove);
 	}
 	const positions = Array.from({ length: total }, (_, each) => [each, `${each + 1} of ${total}`]);
 	const position = labelled("Position", select({ name: "position" }, positions, index));
-	const content = [titleAndUnit(chart), position, button("Remove chart", askToRemove)];
-	ask("Edit chart", content, "Save", (values) => save(values).finally(refresh));
+	const content = [titleAndUnit(chart), position, button("Remove chart", confirmRemoval)];
+	openDialog("Edit chart", content, "Save", (values) => save(values).finally(refresh));
 }
 
 const pinsKey = () => `pins/${session.store}`;
@@ -93,14 +95,14 @@ function offerPins(pinned, refresh) {
 	return notice(
 		row(
 			h("span", {}, `This browser has ${count(pinned.length, "pinned chart")} that other browsers do not show.`),
-			mayEverywhere("admin") &&
-				confirmed("Share pins", "They move to the dashboard, which every browser shows.", share),
-			confirmed("Discard pins", "This browser forgets them. No events are removed.", forget),
+			hasGlobalRole("admin") &&
+				confirmButton("Share pins", "They move to the dashboard, which every browser shows.", share),
+			confirmButton("Discard pins", "This browser forgets them. No events are removed.", forget),
 		),
 	);
 }
 
-/** The dashboard's `element` and its `charts`. It follows edits, and calls `changed` after it has replaced `charts`. */
+/** Return the dashboard's `element` and `charts`. It polls for edits, and calls `changed` after each. */
 export function dashboard(rangeMs, changed, signal) {
 	const [content, errors] = [stack(), stack()];
 	const view = { element: stack(content, errors), charts: [] };
@@ -110,8 +112,8 @@ export function dashboard(rangeMs, changed, signal) {
 	function build(pinned) {
 		const edit = (chart, index) =>
 			index < shared.length &&
-			mayEverywhere("admin") &&
-			button("Edit", () => askToEdit(chart, index, shared.length, refresh));
+			hasGlobalRole("admin") &&
+			button("Edit", () => openEditDialog(chart, index, shared.length, refresh));
 		view.charts = [...shared, ...pinned].map(
 			(chart, index) => new Chart({ ...chart, lines: [{ query: chart.query }], control: edit(chart, index) }, rangeMs),
 		);

@@ -24,9 +24,9 @@ export function lineShapes(line, until, x, y) {
 	const steps = (point, key, before) =>
 		`${x(point.start)},${y(before?.last ?? point[key])}V${y(point[key])}H${x(point.ms)}V${y(point.last)}`;
 	const along = (run, key) =>
-		run.map((point, index) => (line.held ? steps(point, key, run[index - 1]) : `${x(point.ms)},${y(point[key])}`));
+		run.map((point, index) => (line.stepped ? steps(point, key, run[index - 1]) : `${x(point.ms)},${y(point[key])}`));
 	const band = (run) =>
-		line.held
+		line.stepped
 			? run.map(({ start, ms, min, max }) => (min < max ? box(x(start), x(ms), y(min), y(max)) : "")).join("")
 			: `M${[...along(run, "max"), ...along(run, "min").reverse()].join("L")}Z`;
 	const dots = [...runs.filter((run) => run.length === 1).flat(), ...line.points.slice(-1)];

@@ -21,18 +21,20 @@ export const clamp = (value, low, high) => Math.max(low, Math.min(high, value));
 export const percent = (value, from, to) =>
 	Number(clamp(((value / 2 - from / 2) / (to / 2 - from / 2)) * 100 || 0, 0, 100).toFixed(2));
 
-/** Round values from below `min` to above `max`, with about `parts` steps between them. */
+/** Ticks at round values that cover `min` to `max` in about `parts` steps. */
 export function valueTicks(min, max, parts) {
 	const constant = max - min <= Math.abs(max) * 1e-12;
-	const least = Math.max(constant ? Math.abs(max) / 100 || 1 : max / parts - min / parts, 1e-300);
-	const step = [1, 2, 5, 10].map((each) => each * 10 ** exponent(least)).find((each) => each >= Math.min(least, 1e308));
+	const minStep = Math.max(constant ? Math.abs(max) / 100 || 1 : max / parts - min / parts, 1e-300);
+	const step = [1, 2, 5, 10]
+		.map((each) => each * 10 ** exponent(minStep))
+		.find((each) => each >= Math.min(minStep, 1e308));
 	const first = Math.floor(min / step) - (constant && min ? 1 : 0);
 	const length = Math.ceil(max / step) + (constant ? 2 : 1) - first;
 	const tick = (_, index) => clamp((first + index) * step, -Number.MAX_VALUE, Number.MAX_VALUE);
 	return { step, ticks: [...new Set(Array.from({ length }, tick))] };
 }
 
-/** A value with its unit, and with enough digits to tell it from one that differs by `step`. */
+/** A value with its unit, and with enough digits to show a difference of `step`. */
 export function formatValue(value, unit, step = 1) {
 	if (typeof value === "string") return value;
 	if (unit === "B/s") return `${bytes(value)}/s`;
@@ -42,14 +44,14 @@ export function formatValue(value, unit, step = 1) {
 	return `${size >= 12 || size < -6 ? rounded.replace(/\.?0*e/, "e") : DIGITS.format(rounded)} ${unit}`.trim();
 }
 
-/** At most `most` round times of the viewer's zone, as pairs of a time and its label. */
-export function timeTicks(from, until, most) {
-	const step = STEPS_MS.find((each) => each * most >= until - from) ?? STEPS_MS.at(-1);
+/** At most `limit` round times of the viewer's zone, as pairs of a time and its label. */
+export function timeTicks(from, until, limit) {
+	const step = STEPS_MS.find((each) => each * limit >= until - from) ?? STEPS_MS.at(-1);
 	const start = new Date(from);
 	const [year, month, day] = [start.getFullYear(), start.getMonth(), start.getDate()];
 	const months = step / MONTH_MS;
 	const stride = Math.min(step, 900_000); // every zone differs from UTC by quarters of an hour
-	// Daylight saving time changes the length of days, so these are counted in the calendar.
+	// Daylight saving time changes the length of days, so use calendar arithmetic.
 	function candidate(index) {
 		if (months >= 1) return new Date(year, index * months - ((year * 12) % months));
 		if (step >= DAY_MS) return new Date(year, month, day + index);

@@ -1,11 +1,11 @@
 // Chooses charts and a time range for the streams that /v1/latest describes.
 
 import { keysOf } from "../fields.js";
-import { boardNowMs } from "../status.js";
+import { nodeNowMs } from "../status.js";
 import { RANGES } from "./ranges.js";
 
 const SHOWN_READINGS = 200;
-const FEWEST_READINGS = 10;
+const MIN_READINGS = 10;
 const USUAL_INTERVAL_US = 300e6;
 const HOUR_MS = 3_600_000;
 // Only a name that ends with a unit has one. A "temperature" may be in Celsius or Fahrenheit.
@@ -16,16 +16,16 @@ const UNITS = new Map(
 /** The unit that the name of a field ends with, if any. */
 export const unitOf = (field) => UNITS.get(keysOf(field).at(-1).toLowerCase().split(/[ _]/).at(-1));
 
-/** A definition for Chart for each field of a stream. */
+/** A chart definition for each field of a stream. */
 export function fieldCharts({ stream_id: stream, fields }) {
-	return fields.map((about) => {
-		const { field, type } = about;
+	return fields.map((info) => {
+		const { field, type } = info;
 		const name = keysOf(field).join(" ") || "value";
 		const repeated = fields.some((other) => other.field === field && other.type !== type);
 		return {
 			title: repeated ? `${name} (${type})` : name,
 			unit: unitOf(field),
-			lines: [{ query: { stream, type, field }, about }],
+			lines: [{ query: { stream, type, field }, info }],
 		};
 	});
 }
@@ -38,8 +38,8 @@ export function fittingRange(streams) {
 			Math.max(USUAL_INTERVAL_US, ...fields.map(({ interval_us }) => interval_us ?? 0));
 		const fromUs = Math.max(first_epoch_us, epoch_us - SHOWN_READINGS * usualUs);
 		return Math.max(
-			boardNowMs() - Math.min(fromUs, epoch_us) / 1000,
-			Math.min((FEWEST_READINGS * usualUs) / 1000, HOUR_MS),
+			nodeNowMs() - Math.min(fromUs, epoch_us) / 1000,
+			Math.min((MIN_READINGS * usualUs) / 1000, HOUR_MS),
 		);
 	}
 	const needed = streams.map(neededMs).sort((a, b) => a - b)[streams.length >> 1] ?? 0;

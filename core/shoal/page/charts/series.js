@@ -1,10 +1,10 @@
-// The lines of one query: read from the node, and then continued with live events.
+// Loads the lines of one query from the node, and extends them with live events.
 
-import { get, inStore } from "../api.js";
-import { happenedMs, keysOf, numberAt, pointer, valueAt } from "../fields.js";
+import { getLocal, inStore } from "../api.js";
+import { eventMs, keysOf, numberAt, pointer, valueAt } from "../fields.js";
 
-const SILENT_INTERVALS = 3.5;
-const MOST_LINES = 50;
+const GAP_INTERVALS = 3.5;
+const MAX_LINES = 50;
 const STATE_CHARACTERS = 32;
 
 export const sameField = (one, other) => pointer(keysOf(one)) === pointer(keysOf(other));
@@ -22,23 +22,23 @@ const hasValues = ({ series, points, previous }) => (series ?? points).length > 
 
 /** The points of one stream. The first one may lie before the range. */
 class Line {
-	/** `about` describes the field, as in /v1/latest. */
-	constructor(stream, label, points, about) {
+	/** `info` describes the field, as in /v1/latest. */
+	constructor(stream, label, points, info) {
 		Object.assign(this, { stream, label, points });
 		const distances = points.slice(1).map((point, index) => (point.ms - points[index].ms) / point.count);
-		const usualMs = about?.interval_us / 1000 || distances.sort((a, b) => a - b)[(distances.length - 1) >> 1];
+		const usualMs = info?.interval_us / 1000 || distances.sort((a, b) => a - b)[(distances.length - 1) >> 1];
 		/** Whether the sensor reports only changes, so that each value holds until the next. */
-		this.held = about?.regular === false || !usualMs;
-		this.silentMs = this.held ? Infinity : Math.max(5000, SILENT_INTERVALS * usualMs);
+		this.stepped = info?.regular === false || !usualMs;
+		this.maxGapMs = this.stepped ? Infinity : Math.max(5000, GAP_INTERVALS * usualMs);
 	}
 
-	/** The points, split at outages. Each run ends with its last value, at the time until which that holds. */
+	/** The points, split at outages. Unless an outage follows, the last value is extended to `until`. */
 	runs(until) {
 		const { points } = this;
 		const before = (index) => (points[index]?.start ?? until) - points[index - 1]?.ms || 0;
 		// A sensor may have reported less often in the past. Then the neighbouring distances are long too.
 		const isGap = (index) =>
-			before(index) > Math.max(this.silentMs, SILENT_INTERVALS * Math.min(before(index - 1), before(index + 1)));
+			before(index) > Math.max(this.maxGapMs, GAP_INTERVALS * Math.min(before(index - 1), before(index + 1)));
 		const runs = [];
 		for (const [index, point] of points.entries()) {
 			if (!index || isGap(index)) runs.push([]);
@@ -48,10 +48,10 @@ class Line {
 		return runs;
 	}
 
-	/** The last point before `from` stays if its value holds, or if it is the only one. */
+	/** Drop the points before `from`. Keep the last one if it is the only point, or if its value still applies. */
 	dropBefore(from) {
 		const { points } = this;
-		const kept = this.held || typeof points[0]?.last === "string" ? 1 : 0;
+		const kept = this.stepped || typeof points[0]?.last === "string" ? 1 : 0;
 		while (points.length > 1 && points[kept].ms < from) points.shift();
 	}
 
@@ -74,12 +74,12 @@ export class Series {
 	#pending = null;
 
 	/** `query` has parameters of /v1/series. All numbers are multiplied by `factor`. */
-	constructor({ query, label = "", factor = 1, about }) {
-		Object.assign(this, { label, factor, about });
+	constructor({ query, label = "", factor = 1, info }) {
+		Object.assign(this, { label, factor, info });
 		this.query = query.stream ? query : { ...query, stream_pattern: query.stream_pattern || "*" };
-		if (!about) return;
-		const value = about.kind === "number" ? about.value * factor : String(about.value);
-		this.lines = [new Line(query.stream, label, [single(about.epoch_us / 1000, value)], about)];
+		if (!info) return;
+		const value = info.kind === "number" ? info.value * factor : String(info.value);
+		this.lines = [new Line(query.stream, label, [single(info.epoch_us / 1000, value)], info)];
 	}
 
 	async load(range, points) {
@@ -87,17 +87,17 @@ export class Series {
 		this.#pending = pending;
 		this.stale = false;
 		const { stream, stream_pattern, type, field } = this.query;
-		const limit = stream ? null : MOST_LINES;
-		const ask = (route, query) => get(inStore(route), { ...query, consistency: "local" });
+		const limit = stream ? null : MAX_LINES;
 		try {
-			const fields = new Map(this.about && [[stream, this.about]]);
-			if (!this.about) {
+			const fields = new Map(this.info && [[stream, this.info]]);
+			if (!this.info) {
 				const isShown = (each) => sameField(each.field, field) && (!type || each.type === type);
-				for (const each of (await ask("latest", { stream, stream_pattern, limit, with_values: true })).streams)
+				for (const each of (await getLocal(inStore("latest"), { stream, stream_pattern, limit, with_values: true }))
+					.streams)
 					if (each.fields.some(isShown)) fields.set(each.stream_id, each.fields.find(isShown));
 			}
 			const read = (states) =>
-				ask("series", { ...this.query, ...range, points, states, limit, previous: Boolean(range.from) });
+				getLocal(inStore("series"), { ...this.query, ...range, points, states, limit, previous: Boolean(range.from) });
 			let states = fields.size > 0 && [...fields.values()].every(({ kind }) => kind !== "number");
 			let response = await read(states);
 			// /v1/latest leaves out a text that has not changed lately.
@@ -112,12 +112,12 @@ export class Series {
 				return new Line(stream_id, stream ? this.label : stream_id, all, fields.get(stream_id));
 			});
 		} finally {
-			this.#pending = this.about = null;
+			this.#pending = this.info = null;
 		}
 		for (const event of pending) this.add(event, true);
 	}
 
-	/** Add an event if it belongs to the series, and return whether it does. The node may have `counted` it already. */
+	/** Add a matching event and return true. With `counted`, the loaded points may already include it. */
 	add(event, counted = false) {
 		const { stream_id, event_type, data } = event;
 		const { stream, stream_pattern, type, field, min_field = field, max_field = field } = this.query;
@@ -128,10 +128,10 @@ export class Series {
 		if (value === null) return;
 		if (this.states && (typeof value === "object" || value.length > STATE_CHARACTERS)) return;
 		const line = this.lines.find((each) => each.stream === stream_id);
-		// Only the node knows the kind and the pace of a new sensor.
+		// Only the node knows the kind and the interval of a new sensor.
 		this.stale ||= line ? line.points.length < 4 || (this.states && typeof value === "number") : !this.response.next;
 		if (!line) return;
-		const point = single(happenedMs(event), this.#scaled(value));
+		const point = single(eventMs(event), this.#scaled(value));
 		if (!this.states)
 			[point.min, point.max] = [min_field, max_field].map((name) => this.#scaled(numberAt(data, name) ?? value));
 		if (counted && point.ms <= line.points.at(-1)?.ms) this.stale = true;

@@ -1,9 +1,9 @@
 // Shows, creates, edits, tests and removes alarms.
 
-import { get, inStore, mayEverywhere, request } from "../api.js";
+import { get, hasGlobalRole, inStore, request } from "../api.js";
 import { h, patch } from "../dom.js";
 import { count } from "../format.js";
-import { ask, confirmed, field, labelled, select } from "../forms.js";
+import { confirmButton, field, labelled, openDialog, select } from "../forms.js";
 import { polled } from "../polling.js";
 import {
 	badge,
@@ -58,14 +58,14 @@ const KINDS = {
 };
 
 export function alarmsView(_parameters, signal) {
-	if (!mayEverywhere("read"))
+	if (!hasGlobalRole("read"))
 		return [heading("Alarms"), notice("To see alarms, sign in with a token for all streams.")];
 	const results = h("div", { class: "stack", role: "status" });
 	const list = polled(signal, 2000, async () => {
 		const { alarms } = await get(inStore("alarms"));
 		if (alarms.length)
 			return cards(
-				alarms.map((alarm) => alarmCard(alarm, mayEverywhere("admin") && actions(alarm, results, list.refresh))),
+				alarms.map((alarm) => alarmCard(alarm, hasGlobalRole("admin") && actions(alarm, results, list.refresh))),
 			);
 		return card(
 			"No alarms yet",
@@ -75,7 +75,7 @@ export function alarmsView(_parameters, signal) {
 		);
 	});
 	return [
-		heading("Alarms", mayEverywhere("admin") && button("New alarm", () => askForAlarm(list.refresh))),
+		heading("Alarms", hasGlobalRole("admin") && button("New alarm", () => openAlarmDialog(list.refresh))),
 		results,
 		list,
 	];
@@ -118,17 +118,17 @@ function actions(alarm, results, refresh) {
 		);
 	}
 	return row(
-		button("Edit", () => askForAlarm(refresh, alarm)),
+		button("Edit", () => openAlarmDialog(refresh, alarm)),
 		notify.length > 0 &&
-			confirmed("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test),
-		confirmed("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
+			confirmButton("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test),
+		confirmButton("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
 			request("DELETE", inStore("alarms", name)).then(refresh),
 		),
 	);
 }
 
-/** The dialog for changing `former`, or for a new alarm whose fields start with the values in `suggested`. */
-export function askForAlarm(refresh, former, suggested) {
+/** The dialog for changing `existing`, or for a new alarm whose fields start with the values in `suggested`. */
+export function openAlarmDialog(refresh, existing, suggested) {
 	const details = stack();
 	function choose(kind) {
 		const { fields, minutes } = KINDS[kind];
@@ -139,7 +139,7 @@ export function askForAlarm(refresh, former, suggested) {
 	}
 	async function save({ name, minutes, notify, ...typed }) {
 		const { alarms } = await get(inStore("alarms"));
-		if (!former && alarms.some((alarm) => alarm.name === name))
+		if (!existing && alarms.some((alarm) => alarm.name === name))
 			throw new Error("An alarm has this name already. Choose another, or edit that alarm.");
 		const given = Object.entries(typed).filter(([, value]) => value !== "");
 		const condition = Object.fromEntries(
@@ -151,24 +151,29 @@ export function askForAlarm(refresh, former, suggested) {
 		});
 		await refresh();
 	}
-	choose(former?.condition.kind ?? "value");
-	const values = former
-		? { ...(former.full_condition ?? former.condition), minutes: former.for_ms / 60_000 }
+	choose(existing?.condition.kind ?? "value");
+	const values = existing
+		? { ...(existing.full_condition ?? existing.condition), minutes: existing.for_ms / 60_000 }
 		: suggested;
 	for (const input of details.querySelectorAll("input")) input.value = values?.[input.name] ?? input.value;
 	const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
 	const content = [
-		field("Name", "name", { required: true, placeholder: "too-hot", value: former?.name, readonly: Boolean(former) }),
+		field("Name", "name", {
+			required: true,
+			placeholder: "too-hot",
+			value: existing?.name,
+			readonly: Boolean(existing),
+		}),
 		labelled(
 			"When",
-			select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, former?.condition.kind),
+			select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, existing?.condition.kind),
 		),
 		details,
 		labelled(
 			"Notify",
-			h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, former?.notify.join("\n")),
+			h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, existing?.notify.join("\n")),
 			"One address per line: https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS",
 		),
 	];
-	ask(former ? "Edit the alarm" : "New alarm", content, "Save", save);
+	openDialog(existing ? "Edit the alarm" : "New alarm", content, "Save", save);
 }

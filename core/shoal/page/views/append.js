@@ -1,16 +1,16 @@
 // The dialog that appends an event manually.
 
-import { get, inStore, may, request } from "../api.js";
+import { get, hasRole, inStore, request } from "../api.js";
 import { h } from "../dom.js";
-import { ask, field, labelled } from "../forms.js";
+import { field, labelled, openDialog } from "../forms.js";
 import { region } from "../polling.js";
 import { address, button, notice } from "../widgets.js";
 
 const NO_STREAM = -1;
 
-export const appendButton = (stream) => may("append") && button("Append an event", () => askForEvent(stream));
+export const appendButton = (stream) => hasRole("append") && button("Append an event", () => openAppendDialog(stream));
 
-function askForEvent(stream = "") {
+function openAppendDialog(stream = "") {
 	// The id stays the same for each attempt, so an append whose response was lost is not stored twice.
 	const id = [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 	let seen = {};
@@ -55,7 +55,7 @@ function askForEvent(stream = "") {
 		check,
 		h("label", { class: "row" }, h("input", { type: "checkbox", name: "unchecked" }), "Append at any version"),
 	];
-	ask("Append an event", content, "Append", append);
+	openDialog("Append an event", content, "Append", append);
 }
 
 async function versionOf(stream) {

@@ -1,9 +1,9 @@
 // The state of the board that serves the page.
 
-import { get, mayEverywhere, request } from "../api.js";
+import { get, hasGlobalRole, request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, dateTime, duration, number } from "../format.js";
-import { confirmed } from "../forms.js";
+import { confirmButton } from "../forms.js";
 import { polled } from "../polling.js";
 import {
 	badge,
@@ -21,7 +21,7 @@ import {
 	warning,
 } from "../widgets.js";
 
-// Cautious values for a cheap card: how often each cell can be written, and how much more the card writes internally.
+// Conservative estimates of a cheap card's write cycles per cell, and of its internal write amplification.
 const WRITE_CYCLES = 500;
 const CARD_AMPLIFICATION = 5;
 const DAY_S = 86_400;
@@ -41,9 +41,9 @@ export function boardView(_parameters, signal) {
 			get("v1/health"),
 			get("v1/info"),
 			get("v1/cluster/time"),
-			mayEverywhere("read") && get("v1/board"),
+			hasGlobalRole("read") && get("v1/board"),
 		]);
-		const firmware = board?.firmware && mayEverywhere("admin") && (await get("v1/device").then(firmwareCard, problem));
+		const firmware = board?.firmware && hasGlobalRole("admin") && (await get("v1/device").then(firmwareCard, problem));
 		return [
 			stack(
 				health.problems.map((each) => warning(text(each, 500))),
@@ -61,7 +61,7 @@ export function boardView(_parameters, signal) {
 	return [
 		heading("Board"),
 		state,
-		mayEverywhere("admin")
+		hasGlobalRole("admin")
 			? card("Log, newest first", polled(signal, 3000, logLines))
 			: notice("The log and firmware updates are shown to admins only."),
 	];
@@ -80,7 +80,7 @@ function diskCard(disk, board) {
 
 function wearCard({ written_bytes, amplification, bytes_per_day }, disk) {
 	const days = (disk.total_bytes * WRITE_CYCLES) / CARD_AMPLIFICATION / bytes_per_day;
-	const life = days > 20 * 365 ? "more than 20 years" : `about ${duration(days * DAY_S)}`;
+	const lifetime = days > 20 * 365 ? "more than 20 years" : `about ${duration(days * DAY_S)}`;
 	return card(
 		"Wear of the card",
 		facts({
@@ -88,7 +88,7 @@ function wearCard({ written_bytes, amplification, bytes_per_day }, disk) {
 			"Write amplification":
 				bytes_per_day !== null && amplification !== null && `${number(amplification)} bytes for each byte of events`,
 			"Per day": bytes_per_day === null ? "not known yet" : bytes(bytes_per_day),
-			"Life of a new card": bytes_per_day !== null && badge(days > 2 * 365, life),
+			"Life of a new card": bytes_per_day !== null && badge(days > 2 * 365, lifetime),
 		}),
 		hint(
 			`The estimate counts only shoal's writes, on a card that lasts ${WRITE_CYCLES} write cycles and internally writes ${CARD_AMPLIFICATION} times as much. A larger card and larger appends extend it.`,
@@ -108,8 +108,8 @@ function timeCard(clock, refresh) {
 		clock.events_ahead.length > 0 &&
 			hint("Some events have times in the future. `shoal cluster time` can correct them."),
 		clock.source !== "ntp" &&
-			mayEverywhere("admin") &&
-			confirmed(
+			hasGlobalRole("admin") &&
+			confirmButton(
 				"Use this device's time",
 				"Boards without a synchronised clock give new events the time of this device. Stored events keep theirs.",
 				set,

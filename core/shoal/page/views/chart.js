@@ -1,6 +1,6 @@
-// One chart in full width. The address holds its whole state.
+// One chart in full width. The URL holds its whole state.
 
-import { mayEverywhere } from "../api.js";
+import { hasGlobalRole } from "../api.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { addToDashboard } from "../charts/dashboard.js";
@@ -9,7 +9,7 @@ import { unitOf } from "../charts/sensors.js";
 import { day, timeOfDay } from "../format.js";
 import { field, form } from "../forms.js";
 import { address, button, heading, hint, row, text } from "../widgets.js";
-import { askForAlarm } from "./alarms.js";
+import { openAlarmDialog } from "./alarms.js";
 
 const LAST_MS = Date.UTC(9999, 0);
 
@@ -33,11 +33,11 @@ export async function chartView(parameters, signal) {
 		throw new Error("The address needs two times in from and until, the earlier one first.");
 	const range = from < until ? null : RANGES.has(parameters.range) ? parameters.range : "Day";
 	const title = parameters.title || `${stream ?? stream_pattern ?? type ?? "*"}: ${lines[0].query.field}`;
-	const go = (changes) => location.assign(address("chart", { ...parameters, ...changes }));
+	const navigate = (changes) => location.assign(address("chart", { ...parameters, ...changes }));
 	function zoom(start, end) {
 		const first = Math.min(Math.max(0, start), LAST_MS);
 		const times = [first, Math.min(Math.max(end, first + 1000), LAST_MS)].map((ms) => new Date(ms).toISOString());
-		go({ range: null, from: times[0], until: times[1] });
+		navigate({ range: null, from: times[0], until: times[1] });
 	}
 	function toggle(label) {
 		if (!chart.hidden.delete(label)) chart.hidden.add(label);
@@ -61,7 +61,7 @@ export async function chartView(parameters, signal) {
 		heading(
 			text(title),
 			csvButton(() => [chart]),
-			mayEverywhere("admin") && alarmButton(chart, lines[0].query),
+			hasGlobalRole("admin") && alarmButton(chart, lines[0].query),
 			!parameters.lines && addToDashboard({ title, unit, query: chart.series[0].query }),
 		),
 		row(ranges),
@@ -72,7 +72,7 @@ export async function chartView(parameters, signal) {
 			move("Zoom out", -0.5, 0.5),
 			hint("Drag across the chart to zoom in."),
 		),
-		settings(chart, parameters.lines ? null : query, go),
+		settings(chart, parameters.lines ? null : query, navigate),
 	];
 }
 
@@ -80,12 +80,12 @@ function alarmButton(chart, { stream, stream_pattern, type, field }) {
 	return button("Make an alarm", () => {
 		const [{ states, lines }] = chart.series;
 		const equals = states ? lines[0]?.points.at(-1)?.last : null;
-		askForAlarm(() => {}, null, { stream: stream ?? stream_pattern, types: type, field, equals });
+		openAlarmDialog(() => {}, null, { stream: stream ?? stream_pattern, types: type, field, equals });
 	});
 }
 
 /** The form for the range, and for the streams and the field of `query` if there is one. */
-function settings(chart, query, go) {
+function settings(chart, query, navigate) {
 	const shown = { from: chart.from, until: chart.until };
 	const time = (label, name) =>
 		field(label, name, { type: "datetime-local", step: 1, required: true, value: local(shown[name]) });
@@ -104,7 +104,7 @@ function settings(chart, query, go) {
 			Object.assign(changes, { title: null, type: null, stream: null, stream_pattern: null });
 			changes[/[*?]/.test(typed.streams) ? "stream_pattern" : "stream"] = typed.streams;
 		}
-		go(changes);
+		navigate(changes);
 	}
 	const source = query && [
 		field("Stream or pattern", "streams", { required: true, placeholder: "room-*", value: streams }),

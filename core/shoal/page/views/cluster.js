@@ -1,9 +1,9 @@
 // The members of the cluster, and membership changes.
 
-import { get, mayEverywhere, request } from "../api.js";
+import { get, hasGlobalRole, request } from "../api.js";
 import { h, patch } from "../dom.js";
 import { count, number } from "../format.js";
-import { ask, confirmed, field, labelled, select } from "../forms.js";
+import { confirmButton, field, labelled, openDialog, select } from "../forms.js";
 import { repeat } from "../polling.js";
 import { status } from "../status.js";
 import {
@@ -33,38 +33,41 @@ const change = (action, body) => request("POST", `v1/cluster/${action}`, { body 
 export async function clusterView(_parameters, signal) {
 	const clustered = "peer_port" in (await get("livez"));
 	const content = stack();
-	let leadersView = null;
+	let leaderView = null;
 	const draw = () =>
 		patch(
 			content,
 			status.cluster
-				? describe(status.cluster, leadersView, clustered)
+				? describe(status.cluster, leaderView, clustered)
 				: hint("The state is unknown until this node responds. Every other node has this page too."),
 		);
 	status.addEventListener("cluster", draw, { signal });
 	// Only the leader knows the progress of each member. While the leader does not respond, progress is shown as unknown.
 	repeat(signal, 1000, async () => {
-		leadersView = status.cluster?.leader
+		leaderView = status.cluster?.leader
 			? await request("GET", "v1/cluster/progress", { timeoutMs: 2000 }).catch(() => null)
 			: null;
 		draw();
 	});
 	draw();
-	return [heading("Cluster", clustered && mayEverywhere("admin") && button("Add a board", () => askToAdd())), content];
+	return [
+		heading("Cluster", clustered && hasGlobalRole("admin") && button("Add a board", () => openAddDialog())),
+		content,
+	];
 }
 
-function describe(cluster, leadersView, clustered) {
-	const lagOf = (member) => member.lag ?? leadersView?.members.find(({ id }) => id === member.id)?.lag;
-	const strangers = {
+function describe(cluster, leaderView, clustered) {
+	const lagOf = (member) => member.lag ?? leaderView?.members.find(({ id }) => id === member.id)?.lag;
+	const columns = {
 		Board: ({ id }) => text(id),
 		Addresses: ({ addresses }) => text(addresses.join(", "), 200),
 		State: ({ id, empty }) =>
-			!empty ? "has other data" : mayEverywhere("admin") ? button("Add", () => askToAdd(id)) : "can be added",
+			!empty ? "has other data" : hasGlobalRole("admin") ? button("Add", () => openAddDialog(id)) : "can be added",
 	};
 	return [
 		summary(cluster, clustered),
 		cards(cluster.members.map((member) => memberCard(cluster, member, lagOf(member)))),
-		cluster.met.length > 0 && card("Other nodes on the network", table(strangers, cluster.met)),
+		cluster.met.length > 0 && card("Other nodes on the network", table(columns, cluster.met)),
 	];
 }
 
@@ -101,7 +104,7 @@ function memberCard(cluster, member, lag) {
 				lag == null ? "unknown" : lag ? `${number(lag)} log ${lag === 1 ? "entry" : "entries"} behind` : "up to date",
 			Address: /^https?:\/\//.test(url) && h("a", { href: url }, text(url)),
 		}),
-		mayEverywhere("admin") && cluster.members.length > 1 && row(memberActions(cluster, member)),
+		hasGlobalRole("admin") && cluster.members.length > 1 && row(memberActions(cluster, member)),
 	);
 }
 
@@ -109,10 +112,11 @@ function memberActions(cluster, { id, alive, role }) {
 	const act = (action) => () => change(action, { node_id: id });
 	const voters = cluster.members.filter((other) => other.id !== id && other.role !== "learner");
 	const margin = voters.filter((other) => other.alive).length - Math.floor(voters.length / 2) - 1;
-	const afterwards = margin < 0 ? "too few nodes would remain to store events" : `${count(margin, "node")} may fail`;
+	const afterwards =
+		margin < 0 ? "too few nodes would remain to store events" : `${count(margin, "node")} may fail`;
 	return [
 		cluster.mode !== "jetstream" &&
-			confirmed(
+			confirmButton(
 				"Remove",
 				[
 					text(id),
@@ -122,11 +126,11 @@ function memberActions(cluster, { id, alive, role }) {
 			),
 		alive &&
 			role === "learner" &&
-			confirmed("Make voter", [text(id), " votes from now on, and counts for the quorum."], act("promote")),
+			confirmButton("Make voter", [text(id), " votes from now on, and counts for the quorum."], act("promote")),
 		alive &&
 			id !== cluster.leader &&
 			!["learner", "witness"].includes(role) &&
-			confirmed(
+			confirmButton(
 				"Make leader",
 				[text(id), " takes over as the leader. Appends wait briefly, and none is lost."],
 				act("transfer-leader"),
@@ -134,7 +138,7 @@ function memberActions(cluster, { id, alive, role }) {
 	];
 }
 
-function askToAdd(id) {
+function openAddDialog(id) {
 	const content = [
 		hint(
 			"The node must be empty, and have a certificate of this cluster. It gets a copy of all events before it votes.",
@@ -142,7 +146,7 @@ function askToAdd(id) {
 		field("Name or peer address", "board", { required: true, value: id, placeholder: "192.168.1.23:4590" }),
 		labelled("Role", select({ name: "role" }, ROLES)),
 	];
-	ask("Add a board", content, "Add", ({ board, role }) =>
+	openDialog("Add a board", content, "Add", ({ board, role }) =>
 		change("join", { [board.includes(":") ? "address" : "node_id"]: board.trim(), role }),
 	);
 }

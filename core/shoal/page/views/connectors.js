@@ -1,20 +1,20 @@
 // Shows, tests and removes inputs and outputs.
 
-import { get, inStore, mayEverywhere, request } from "../api.js";
+import { get, hasGlobalRole, inStore, request } from "../api.js";
 import { h, patch } from "../dom.js";
 import { number } from "../format.js";
-import { confirmed } from "../forms.js";
+import { confirmButton } from "../forms.js";
 import { polled } from "../polling.js";
 import { badge, card, cards, facts, heading, hint, notice, row, stack, text, time, warning } from "../widgets.js";
 
 export function connectorsView(_parameters, signal) {
-	if (!mayEverywhere("read"))
+	if (!hasGlobalRole("read"))
 		return [heading("Connectors"), notice("To see inputs and outputs, sign in with a token for all streams.")];
 	const results = h("div", { class: "stack", role: "status" });
 	const list = polled(signal, 2000, async () => {
 		const [{ inputs }, { outputs }] = await Promise.all([get(inStore("inputs")), get(inStore("outputs"))]);
 		const show = (kind) => (each) =>
-			connectorCard(kind, each, mayEverywhere("admin") && actions(kind, each.name, results, list.refresh));
+			connectorCard(kind, each, hasGlobalRole("admin") && actions(kind, each.name, results, list.refresh));
 		if (inputs.length || outputs.length) return cards(inputs.map(show("input")), outputs.map(show("output")));
 		return card(
 			"No inputs or outputs yet",
@@ -63,8 +63,8 @@ function actions(kind, name, results, refresh) {
 		patch(results, error ? warning(text(target), ": ", text(error, 500)) : notice(text(target), " can be reached."));
 	}
 	return row(
-		confirmed("Test", ["The node connects to the other side of ", text(name), ", and transfers nothing."], test),
-		confirmed("Remove", [text(name), " is deleted with its progress. Transferred events remain."], () =>
+		confirmButton("Test", ["The node connects to the other side of ", text(name), ", and transfers nothing."], test),
+		confirmButton("Remove", [text(name), " is deleted with its progress. Transferred events remain."], () =>
 			request("DELETE", inStore(`${kind}s`, name), { timeoutMs: 30_000 }).then(refresh),
 		),
 	);

@@ -3,7 +3,7 @@
 import { inStore, read } from "../api.js";
 import { causationCard } from "../causation-graph.js";
 import { eventList, streamLink } from "../event-list.js";
-import { happenedMs, numericFields } from "../fields.js";
+import { eventMs, numericFields } from "../fields.js";
 import { number } from "../format.js";
 import { card, cards, facts, heading, link, payload, row, stack, text, time } from "../widgets.js";
 
@@ -39,7 +39,7 @@ function details(event) {
 		Stream: streamLink(event.stream_id),
 		Version: number(event.version),
 		Position: number(event.position),
-		Time: time(happenedMs(event)),
+		Time: time(eventMs(event)),
 		Id: text(event.event_id, ID_CHARACTERS),
 		Tags: event.tags?.length > 0 && row(event.tags.map((tag) => link("events", { tag }, text(tag, ID_CHARACTERS)))),
 		Charts: charts.length > 0 && row(charts),

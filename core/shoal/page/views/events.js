@@ -1,4 +1,4 @@
-// Searches events, and shows new ones as they come.
+// Searches events, and shows new ones as they arrive.
 
 import { inStore } from "../api.js";
 import { BOARD_PREFIX } from "../charts/board.js";

@@ -1,7 +1,7 @@
 // The first view: the dashboard, a card for each stream that has values, and the board's own readings.
 
-import { get, inStore, session } from "../api.js";
-import { BOARD_PREFIX, boardCharts, findBoard, isAgents, isReading } from "../charts/board.js";
+import { getLocal, inStore, session } from "../api.js";
+import { BOARD_PREFIX, boardCharts, findBoard, isAgentStream, isReading } from "../charts/board.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { dashboard } from "../charts/dashboard.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
@@ -14,7 +14,7 @@ import { coalesced, pause } from "../polling.js";
 import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
 
 const PAGE_STREAMS = 12;
-const MOST_REQUESTS = 10;
+const MAX_REQUESTS = 10;
 const CARD_CHARTS = 4;
 
 const remembered = (name) => localStorage.getItem(`${name}/${session.store}`);
@@ -36,8 +36,8 @@ export async function nowView(parameters, signal) {
 	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
 	const shared = dashboard(rangeMs, () => load(), signal);
 	const sensors = sensorCards(rangeMs);
-	const own = boardSection(rangeMs, parameters, () => load());
-	const load = keepLive(() => [...shared.charts, ...sensors.charts(), ...own.charts()], signal);
+	const board = boardSection(rangeMs, parameters, () => load());
+	const load = keepLive(() => [...shared.charts, ...sensors.charts(), ...board.charts()], signal);
 	const [ranges, errors, paging] = [row(), stack(), stack()];
 
 	function show(page) {
@@ -53,22 +53,25 @@ export async function nowView(parameters, signal) {
 			const page = await readSensors(parameters);
 			if (fitsLater && page.streams.length) return dispatchEvent(new Event("hashchange"));
 			show(page);
-			await own.update();
+			await board.update();
 			patch(errors);
 			load();
 		} catch (error) {
 			patch(errors, problem(error));
-			if (error.temporary) refresh();
+			if (error.retryable) refresh();
 		}
 	});
-	// On a busy store, these reads take about a tenth of the time at most.
+	// On a busy store, the pauses limit these reads to about 10 % of the time.
 	const refresh = coalesced(async () => {
 		await pause(1000);
 		const startedMs = performance.now();
 		await update();
 		await pause(Math.min(10 * (performance.now() - startedMs), 10_000));
 	});
-	onEvents(signal, ({ events, gap }) => (gap || own.waits() || events.some((each) => !isReading(each))) && refresh());
+	onEvents(
+		signal,
+		({ events, gap }) => (gap || board.isLoading() || events.some((each) => !isReading(each))) && refresh(),
+	);
 
 	function oninput({ target }) {
 		Object.assign(parameters, { search: target.value.trim(), after: null });
@@ -80,16 +83,16 @@ export async function nowView(parameters, signal) {
 	load().then(update); // the board's section is last, so it waits for the sensors' charts
 	const label = "Search streams";
 	const search = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
-	return [heading("Now", h("input", search), ranges), shared.element, errors, sensors.element, paging, own.element];
+	return [heading("Now", h("input", search), ranges), shared.element, errors, sensors.element, paging, board.element];
 }
 
-/** A page of the streams that have something to chart. The node ends a search early, so this may take several requests. */
+/** A page of the streams with values. The node limits each scan, so this may take several requests. */
 async function readSensors({ search, after: next }) {
 	const streams = [];
-	for (let requests = 0; requests < MOST_REQUESTS && streams.length < PAGE_STREAMS; requests++) {
+	for (let requests = 0; requests < MAX_REQUESTS && streams.length < PAGE_STREAMS; requests++) {
 		const query = { search, after: next, with_values: true, limit: requests ? 100 : PAGE_STREAMS + 4 };
-		const page = await get(inStore("latest"), { ...query, consistency: "local" });
-		streams.push(...page.streams.filter((each) => !isAgents(each)));
+		const page = await getLocal(inStore("latest"), query);
+		streams.push(...page.streams.filter((each) => !isAgentStream(each)));
 		next = page.next;
 		if (!next) break;
 	}
@@ -126,8 +129,8 @@ function sensorCards(rangeMs) {
 	return { element, show, charts: () => [...known.values()].flatMap(({ charts }) => charts) };
 }
 
-function latestValue({ title, unit = "", lines: [{ query, about }] }) {
-	const value = about.kind === "number" ? number(about.value) : about.value;
+function latestValue({ title, unit = "", lines: [{ query, info }] }) {
+	const value = info.kind === "number" ? number(info.value) : info.value;
 	return h("small", {}, link("chart", { ...query, unit }, text(title, 30)), " ", text(`${value} ${unit}`));
 }
 
@@ -165,12 +168,12 @@ function boardSection(rangeMs, parameters, load) {
 		);
 	}
 	// Two readings are needed to know the interval, and so the rates.
-	const waits = () => known < 2;
+	const isLoading = () => known < 2;
 	async function update() {
-		if (!waits()) return;
+		if (!isLoading()) return;
 		const found = await findBoard(parameters.board);
 		if (found.readings.length > known) content.replaceChildren(build(found));
 		known = found.readings.length;
 	}
-	return { element, waits, update, charts: () => (element.open ? charts : []) };
+	return { element, isLoading, update, charts: () => (element.open ? charts : []) };
 }

@@ -5,7 +5,7 @@ import { h } from "../dom.js";
 import { field, form } from "../forms.js";
 import { heading, hint, warning } from "../widgets.js";
 
-/** What this tab may do, according to /v1/access, once it has a token that the node accepts. */
+/** Return the response of /v1/access, after asking for a valid token if necessary. */
 export async function signIn(parent) {
 	if (session.token || !("needsToken" in document.body.dataset)) {
 		try {

@@ -1,6 +1,6 @@
 // The list of streams, and one stream with its charts, its history, its snapshots and its aggregate.
 
-import { get, inStore, read } from "../api.js";
+import { getLocal, inStore, read } from "../api.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
@@ -10,7 +10,7 @@ import { EVENT_COLUMNS, PAGE_EVENTS, streamLink } from "../event-list.js";
 import { count, duration, number, visible } from "../format.js";
 import { field, labelled, searchForm } from "../forms.js";
 import { region } from "../polling.js";
-import { boardNowMs } from "../status.js";
+import { nodeNowMs } from "../status.js";
 import { address, card, cards, heading, hint, json, link, payload, row, table, text, time } from "../widgets.js";
 import { appendButton } from "./append.js";
 
@@ -18,14 +18,14 @@ const PAGE_STREAMS = 50;
 const SHOWN_SNAPSHOTS = 20;
 const SHOWN_FIELDS = 20;
 
-const latest = (query) => get(inStore("latest"), { ...query, consistency: "local" });
+const latest = (query) => getLocal(inStore("latest"), query);
 
 export async function streamsView({ prefix, after }) {
 	const { streams, next } = await latest({ prefix, after, limit: PAGE_STREAMS });
 	const columns = {
 		Stream: (each) => streamLink(each.stream_id),
 		"Last event": (each) => each.time && time(each.time),
-		Age: (each) => each.time && duration(Math.max(0, boardNowMs() - each.epoch_us / 1000) / 1000),
+		Age: (each) => each.time && duration(Math.max(0, nodeNowMs() - each.epoch_us / 1000) / 1000),
 		Version: (each) => number(each.version),
 	};
 	const empty = prefix
@@ -89,7 +89,7 @@ function history(events) {
 	const { Version, Time, Type, Data } = EVENT_COLUMNS;
 	const columns = { Version, Time, Type };
 	for (const name of names.slice(0, SHOWN_FIELDS)) {
-		// A space keeps a heading apart from an equal one, and keeps an object from sorting it as a number.
+		// Trailing spaces make the key unique, and stop JavaScript from sorting numeric keys first.
 		let label = `${visible(name, 40)} `;
 		while (label in columns) label += " ";
 		columns[label] = (event) => {

@@ -1,10 +1,10 @@
 // The progress of subscriptions, and their parked events.
 
-import { get, inStore, may, request } from "../api.js";
+import { get, hasRole, inStore, request } from "../api.js";
 import { h } from "../dom.js";
 import { eventLink, PAGE_EVENTS, streamLink } from "../event-list.js";
 import { count, number } from "../format.js";
-import { confirmed } from "../forms.js";
+import { confirmButton } from "../forms.js";
 import { polled } from "../polling.js";
 import { badge, card, facts, heading, hint, link, row, table, text } from "../widgets.js";
 
@@ -54,14 +54,14 @@ function progressCard({ type, selector }, stats, change) {
 			...Object.fromEntries(Object.entries(PROGRESS).map(([label, cell]) => [label, cell(stats)])),
 			"Waiting for a retry": count(stats.waiting, "event"),
 		}),
-		may("append") &&
+		hasRole("append") &&
 			row(
-				confirmed(
+				confirmButton(
 					"Reset to the beginning",
 					"Consumers get all matching events again, including those that they have processed. The list of parked events is emptied.",
 					reset("beginning"),
 				),
-				confirmed(
+				confirmButton(
 					"Skip to the end",
 					`Consumers never get the events up to position ${number(stats.head)} that they have not processed: at most ${count(stats.lag, "event")}. The events stay in the store.`,
 					reset(stats.head),
@@ -75,10 +75,12 @@ function parkedCard(stats, { events, next }, change) {
 		return card("Parked events", hint("None. An event is parked when its consumers have failed too often."));
 	const actions = (suffix, what, query) =>
 		row(
-			confirmed(`Replay${suffix}`, `Consumers get ${what} again. An event that keeps failing is parked again.`, () =>
-				change("parked/replay", { query }),
+			confirmButton(
+				`Replay${suffix}`,
+				`Consumers get ${what} again. An event that keeps failing is parked again.`,
+				() => change("parked/replay", { query }),
 			),
-			confirmed(
+			confirmButton(
 				`Skip${suffix}`,
 				`Consumers never get ${what} again. Skipped events leave this list, but stay in the store.`,
 				() => change("parked/skip", { query }),
@@ -90,14 +92,14 @@ function parkedCard(stats, { events, next }, change) {
 		Reason: (event) => text(event.reason, 500),
 		Attempts: (event) => `${event.attempts}${event.replaying ? ", being replayed" : ""}`,
 	};
-	if (may("append"))
+	if (hasRole("append"))
 		columns.Actions = ({ position, replaying }) =>
 			!replaying && actions("", `the event at position ${number(position)}`, { position });
 	return card(
 		null,
 		row(
 			h("h2", {}, "Parked events"),
-			may("append") && actions(" all", `all parked events (now ${number(stats.parked)})`),
+			hasRole("append") && actions(" all", `all parked events (now ${number(stats.parked)})`),
 		),
 		table(columns, events),
 		next !== null && link("subscription", { name: stats.name, after: next }, "More parked events"),
