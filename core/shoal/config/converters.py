@@ -31,11 +31,11 @@ def parse_toml(toml_text: str | None) -> dict[str, Any]:
         return tomllib.loads(toml_text)
     except (ValueError, RecursionError) as error:
         raise ConfigError(
-            "--config", f"the file is not valid TOML: {_mistake(toml_text, str(error))}"
+            "--config", f"the file is not valid TOML: {_describe_syntax_error(toml_text, str(error))}"
         ) from error
 
 
-def _mistake(toml_text: str, reason: str) -> str:
+def _describe_syntax_error(toml_text: str, reason: str) -> str:
     """Describe a TOML syntax error by line, column and reason, with a hint for common mistakes."""
     cause, _, place = reason.partition(" (at ")
     at = re.match(r"line (\d+), column (\d+)", place)

@@ -36,7 +36,7 @@ GRACE_S: Final = 0.5
 A leader that is asked to transfer leadership steps down before it responds.
 """
 STALLED_AFTER_S: Final = 1.0
-MOST_STALLED: Final = 16
+MAX_STALLED: Final = 16
 """The limit on forwarded responses whose clients have stopped reading. Each uses up to a megabyte of buffers."""
 _PIECE_BYTES: Final = 32 * 1024
 _TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY)
@@ -235,15 +235,15 @@ class LeaderProxy:
         request = call.request
         headers = {name: upstream.headers[name] for name in _FROM_LEADER if name in upstream.headers}
         if call.head_only:
-            return call.in_parts(upstream.content_type, status=upstream.status, headers=headers)
+            return call.streaming_response(upstream.content_type, status=upstream.status, headers=headers)
         if upstream.status == 204 or (upstream.content_length or LARGE_BYTES + 1) <= LARGE_BYTES:
             headers.pop("Content-Length", None)  # aiohttp sets Content-Length itself
             return web.Response(status=upstream.status, body=await upstream.read(), headers=headers)
         connection = cast("Connection", request.protocol)
         if upstream.content_type == SSE:
-            connection.may_stall()
+            connection.set_live()
             _limit_received(upstream)
-        response = call.in_parts(upstream.content_type, status=upstream.status, headers=headers)
+        response = call.streaming_response(upstream.content_type, status=upstream.status, headers=headers)
         await response.prepare(request)
         async for piece in upstream.content.iter_chunked(_PIECE_BYTES):
             await cast("StreamWriter", request.writer).write(piece, drain=False)
@@ -258,7 +258,7 @@ class LeaderProxy:
             async with asyncio.timeout(STALLED_AFTER_S):
                 await connection.writable()
                 return
-        if self._stalled >= MOST_STALLED:
+        if self._stalled >= MAX_STALLED:
             _log.warning(
                 "disconnected %s, which does not read its response: %d forwarded responses are stalled already",
                 call.client_address,
@@ -273,7 +273,7 @@ class LeaderProxy:
         finally:
             self._stalled -= 1
 
-    async def ask_member(self, node_id: str, path: str) -> bytes | None:
+    async def get_from_member(self, node_id: str, path: str) -> bytes | None:
         """Send a GET request to another member. Returns the body, or None if the request fails."""
         address = self._leader.address_of(node_id)
         if address is None:

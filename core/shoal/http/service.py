@@ -23,7 +23,7 @@ from shoal.http.protocol.auth import ACCESS, EVERYTHING, Access, Authenticator, 
 from shoal.http.protocol.browser_guard import RequestHead
 from shoal.http.protocol.connections import Connection, Handler
 from shoal.http.protocol.context import HISTORY, Call, Context, ServedCluster, ServedNode
-from shoal.http.protocol.pacing import Paced
+from shoal.http.protocol.pacing import LargeResponse
 from shoal.http.protocol.params import ReadQuery
 from shoal.http.protocol.routing import SLASH_HINT, Route, Router, request_target
 from shoal.http.routes.admin import alarms, backup, cluster, cluster_time, connectors, diagnostics, operations
@@ -83,7 +83,7 @@ ROUTES: Final[tuple[Route[Any], ...]] = tuple(
 
 _READING: Final = frozenset({operations.health, operations.metrics, operations.openapi, operations.verify})
 """Read-only handlers that take no `ReadQuery`. Like other reads, they are cancelled if the client disconnects."""
-_KNOWN_PATHS: Final = 1024
+_CACHED_PATHS: Final = 1024
 """How many paths are cached with their route and decoded ids. The cache is emptied when it is full."""
 _CACHED_CHARS: Final = 200
 """Longer paths and queries are not cached, so that the caches stay small."""
@@ -98,7 +98,7 @@ _USUAL_HEADERS: Final = frozenset(
 )
 """The headers that `append_directly` evaluates, and those that do not affect an append."""
 
-_Admitted = tuple[Route[Any], Mapping[str, str], Access]
+_Authorized = tuple[Route[Any], Mapping[str, str], Access]
 """A request's route, the ids in its path, and the streams that it may use."""
 
 _log = logging.getLogger(__name__)
@@ -126,7 +126,7 @@ class Service:
         self._direct_bytes = (
             -1 if config.http.allowed_origins else min(_DIRECT_BYTES, config.limits.body_bytes)
         )
-        self._known: dict[tuple[str, str], tuple[Route[Any], Mapping[str, str]]] = {}
+        self._route_cache: dict[tuple[str, str], tuple[Route[Any], Mapping[str, str]]] = {}
 
     def handle_forwarded(self, request: web.BaseRequest) -> Awaitable[web.StreamResponse]:
         """Return the response to a request that another member has forwarded."""
@@ -147,7 +147,11 @@ class Service:
             elif path in influxdb.METHODS and not forwarded:
                 response = await self._influx.handle(request, path, query)
             else:
-                call = Call(self.context, request, *await self._admit(request, path, forwarded=forwarded))
+                call = Call(
+                    self.context,
+                    request,
+                    *await self._route_and_authorize(request, path, forwarded=forwarded),
+                )
                 response = await self._respond(call, query, forwarded=forwarded)
         except ShoalError as error:
             response = _problem(request, path, error)
@@ -166,7 +170,7 @@ class Service:
         if len(names) != len(headers) or not names <= _USUAL_HEADERS:
             return self.handle
         try:
-            route, ids, access = await self._admit(message, path, forwarded=False)
+            route, ids, access = await self._route_and_authorize(message, path, forwarded=False)
             query = _parse(route.query, raw_query)
             store = context.node.store(ids.get("store", DEFAULT_STORE))
             sent = negotiation.body_type(headers.get(hdrs.CONTENT_TYPE))
@@ -181,12 +185,14 @@ class Service:
             return functools.partial(self._failed, error, path, (route, ids, access))
 
     async def _failed(
-        self, error: Exception, path: str, admitted: _Admitted, request: web.BaseRequest
+        self, error: Exception, path: str, authorized: _Authorized, request: web.BaseRequest
     ) -> web.StreamResponse:
         """Respond to an append that failed in `append_directly`. The append must not be tried again."""
         if not isinstance(error, ShoalError):
             raise error
-        return self._complete(request, Call(self.context, request, *admitted), _problem(request, path, error))
+        return self._complete(
+            request, Call(self.context, request, *authorized), _problem(request, path, error)
+        )
 
     def _complete(
         self, request: web.BaseRequest, call: Call | None, response: web.StreamResponse
@@ -199,14 +205,14 @@ class Service:
         self.context.requests[response.status] += 1
         return response
 
-    async def _admit(self, request: RequestHead, path: str, *, forwarded: bool) -> _Admitted:
+    async def _route_and_authorize(self, request: RequestHead, path: str, *, forwarded: bool) -> _Authorized:
         """Find the route of a request, authorize the request, and decode the ids in its path.
 
         Raises NotFound, Unauthorized, Forbidden, InvalidRequest.
         """
         access, context, key = EVERYTHING, self.context, (request.method, path)
-        known = self._known.get(key)
-        route, ids = known or self._router.find(*key)
+        cached = self._route_cache.get(key)
+        route, ids = cached or self._router.find(*key)
         if forwarded:
             access = decode_access(request.headers.get(ACCESS, ""))
         elif await context.authenticator.allows_anyone():
@@ -215,12 +221,12 @@ class Service:
             access = await context.authenticator.authorize(
                 route.role, request.headers.get(hdrs.AUTHORIZATION)
             )
-        if known is None:
+        if cached is None:
             ids = self._ids(ids)
-            if len(self._known) >= _KNOWN_PATHS:
-                self._known.clear()
+            if len(self._route_cache) >= _CACHED_PATHS:
+                self._route_cache.clear()
             if len(path) <= _CACHED_CHARS:
-                self._known[key] = route, ids
+                self._route_cache[key] = route, ids
         if "stream_id" in ids:
             access.check(ids["stream_id"])
         elif route.all_streams:
@@ -229,7 +235,7 @@ class Service:
 
     async def _respond(self, call: Call, raw_query: str, *, forwarded: bool) -> web.StreamResponse:
         context, request, route = self.context, call.request, call.route
-        preconditions.check_known(request, route.headers)
+        preconditions.refuse_unsupported(request, route.headers)
         if route.by_leader and context.leader_proxy is not None and not (forwarded or context.node.leads):
             return await context.leader_proxy.forward(call)
         query = _parse(route.query, raw_query)
@@ -251,7 +257,7 @@ class Service:
             call.media = negotiation.response_type(request.headers.get(hdrs.ACCEPT), route.offers)
         response = await route.handler(call, query)
         # Send a large response only after its handler has returned, so that the handler's objects are freed first.
-        if type(response) is Paced:
+        if type(response) is LargeResponse:
             await call.send(response)
         return response
 

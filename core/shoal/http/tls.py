@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 from shoal.errors import ConfigError
-from shoal.security.key_watch import KeyWatch, stamp_of
+from shoal.security.key_watch import KeyWatch, file_signature
 from shoal.system.text_files import read_text
 
 
@@ -57,7 +57,7 @@ class ServedCertificate:
 
     def __init__(self, certificate: Path, key: Path) -> None:
         files, load = (certificate, key), partial(_load_with_pem, certificate, key)
-        before = stamp_of(files)
+        before = file_signature(files)
         self._current, self.pem = load()
         self.context = self._current
         self.context.sni_callback = self._select_context

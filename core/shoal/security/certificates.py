@@ -89,33 +89,33 @@ def make_request(node_id: str, key_pem: bytes, hosts: Iterable[str] = ()) -> byt
     _check_id("node id", node_id)
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, node_id)])
     builder = x509.CertificateSigningRequestBuilder(name)
-    if called := [general_name(host) for host in dict.fromkeys(hosts)]:
-        builder = builder.add_extension(x509.SubjectAlternativeName(called), critical=False)
+    if alternative_names := [general_name(host) for host in dict.fromkeys(hosts)]:
+        builder = builder.add_extension(x509.SubjectAlternativeName(alternative_names), critical=False)
     return builder.sign(_key(key_pem), None).public_bytes(Encoding.PEM)
 
 
 def sign(authority: Authority, request: bytes, cluster_id: str, node_id: str) -> bytes:
     """Issue a certificate (PEM) for a request, which must name `node_id`. Raises CertificateError."""
-    asked = _request(request)
+    csr = _request(request)
     _check_id("cluster id", cluster_id)
     _check_id("node id", node_id)
     if cluster_of(authority.certificate) != cluster_id:
         raise CertificateError(f"this authority belongs to cluster {cluster_of(authority.certificate)!r}")
-    names = [str(name.value) for name in asked.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+    names = [str(name.value) for name in csr.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
     if names != [node_id]:
         raise CertificateError(f"the signing request is for {names}, not for {node_id!r}")
     issuer = x509.load_pem_x509_certificate(authority.certificate)
     uri = x509.UniformResourceIdentifier(f"shoal://{cluster_id}/{node_id}")
     uses = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
-    public_key = asked.public_key()
+    public_key = csr.public_key()
     if not isinstance(public_key, Ed25519PublicKey):
         raise CertificateError("the request's key is not Ed25519")
     builder = (
-        _builder(asked.subject, issuer.subject, public_key)
+        _builder(csr.subject, issuer.subject, public_key)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(uses), critical=False)
-        .add_extension(x509.SubjectAlternativeName([uri, *map(general_name, _hosts(asked))]), critical=False)
+        .add_extension(x509.SubjectAlternativeName([uri, *map(general_name, _hosts(csr))]), critical=False)
         .add_extension(issuer_key(issuer), critical=False)
     )
     return builder.sign(_key(authority.key), None).public_bytes(Encoding.PEM)
@@ -263,10 +263,10 @@ def _certificate(data: bytes) -> x509.Certificate:
 def _request(pem: bytes) -> x509.CertificateSigningRequest:
     try:
         request = x509.load_pem_x509_csr(pem)
-        proven = request.is_signature_valid
+        is_signed = request.is_signature_valid
     except (ValueError, TypeError, UnsupportedAlgorithm, InvalidSignature) as error:
         raise CertificateError(f"not a signing request: {error}") from None
-    if not proven:
+    if not is_signed:
         raise CertificateError("the signature of the signing request does not match its public key")
     return request
 

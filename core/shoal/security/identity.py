@@ -141,8 +141,8 @@ def issue(
     """
     before = directory / CERTIFICATE_FILE
     known = hosts_of(before.read_bytes()) if before.exists() else ()
-    called = (*own_hosts(node_id), *known, *hosts)
-    request = make_request(node_id, node_key(directory, renew=renew), called)
+    all_hosts = (*own_hosts(node_id), *known, *hosts)
+    request = make_request(node_id, node_key(directory, renew=renew), all_hosts)
     certificate = sign(authority, request, cluster_of(authority.certificate), node_id)
     write_identity(directory, ca_pem or authority.certificate, certificate)
 

@@ -15,10 +15,10 @@ POLL_S: Final = 10.0
 _log: Final = logging.getLogger("shoal.keys")
 
 T = TypeVar("T")
-Stamp = tuple[tuple[int, int, int], ...]
+FileSignature = tuple[tuple[int, int, int], ...]
 
 
-def stamp_of(files: Sequence[Path]) -> Stamp:
+def file_signature(files: Sequence[Path]) -> FileSignature:
     """A value that changes when any of the files is replaced. Blocks."""
     found = []
     for file in files:
@@ -35,7 +35,7 @@ class KeyWatch(Generic[T]):
 
     - `load` runs in a thread.
     - If `load` or `use` raises ConfigError, the error is logged once and the previous result stays in use.
-    - `loaded` is the `stamp_of` value of the files already in use. By default it is computed when `run` starts.
+    - `loaded` is the `file_signature` value of the files already in use. By default it is computed when `run` starts.
 
     Start `run` as a supervised task.
     """
@@ -46,7 +46,7 @@ class KeyWatch(Generic[T]):
         load: Callable[[], T],
         use: Callable[[T], None],
         *,
-        loaded: Stamp | None = None,
+        loaded: FileSignature | None = None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self._files = files
@@ -55,20 +55,20 @@ class KeyWatch(Generic[T]):
         self._loaded = loaded
         self._sleep = sleep
         self._last_error = ""
-        self._one_at_a_time = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     async def run(self) -> None:
         """Poll the files until cancelled."""
         if self._loaded is None:
-            self._loaded = await asyncio.to_thread(stamp_of, self._files)
+            self._loaded = await asyncio.to_thread(file_signature, self._files)
         while True:
             await self._sleep(POLL_S)
             await self.poll()
 
     async def poll(self) -> None:
         """Check the files now."""
-        async with self._one_at_a_time:
-            seen = await asyncio.to_thread(stamp_of, self._files)
+        async with self._lock:
+            seen = await asyncio.to_thread(file_signature, self._files)
             if seen != self._loaded and await self._reload():
                 self._loaded = seen
 

@@ -57,7 +57,7 @@ def load_record(data_dir: Path) -> TokenRecord | None:
     return record
 
 
-def stand_alone(data_dir: Path) -> None:
+def mark_standalone(data_dir: Path) -> None:
     """Record that the node is standalone and does not share its token changes. Blocks. Raises ConfigError."""
     record = load_record(data_dir)
     if record is not None and record.shared:

@@ -20,7 +20,7 @@ from shoal.observe.recent_log import RecentLog
 from shoal.system.log_rate_limit import CALM_S, LogRateLimiter
 from shoal.system.safe_output import STDERR
 
-WAITING_LINES: Final = 1000
+MAX_BUFFERED_LINES: Final = 1000
 """The maximum number of lines that are buffered while stderr blocks."""
 CLOSE_S: Final = 1.0
 """The timeout for each of the two waits at exit: for room in the buffer, and for the buffer to be written."""
@@ -80,9 +80,9 @@ class PrintingHandler(logging.Handler):
         super().__init__()
         self.recent = RecentLog()
         self._repeats: LogRateLimiter[logging.LogRecord] = LogRateLimiter(time.monotonic)
-        self._waiting: queue.Queue[tuple[int, str] | None] = queue.Queue(WAITING_LINES)
-        self._deciding = threading.Lock()
-        self._refused = 0
+        self._buffer: queue.Queue[tuple[int, str] | None] = queue.Queue(MAX_BUFFERED_LINES)
+        self._repeats_lock = threading.Lock()
+        self._dropped = 0
         self._failed = 0
         self._reported = 0
         self._thread = threading.Thread(target=self._write_all, name="shoal-log", daemon=True)
@@ -92,15 +92,15 @@ class PrintingHandler(logging.Handler):
         try:
             if record.levelno > logging.DEBUG:
                 message = f"{record.name} {record.getMessage()}"
-                with self._deciding:
-                    slept = not self._repeats.leaves_out
-                    left_out = self._repeats.count(message, record)
-                if left_out is None:
-                    if slept:
+                with self._repeats_lock:
+                    was_idle = not self._repeats.leaves_out
+                    suppressed = self._repeats.count(message, record)
+                if suppressed is None:
+                    if was_idle:
                         self._wake()
                     return
-                if left_out:
-                    record = _with_count(record, left_out)
+                if suppressed:
+                    record = _with_count(record, suppressed)
             self._print(record)
         except Exception:  # noqa: BLE001 - as in every handler, a bad record is reported, not raised
             self.handleError(record)
@@ -112,15 +112,15 @@ class PrintingHandler(logging.Handler):
     def put(self, line: str, descriptor: int = STDERR) -> None:
         """Queue a line for the writer thread. The line is dropped if the buffer is full."""
         try:
-            self._waiting.put_nowait((descriptor, line))
+            self._buffer.put_nowait((descriptor, line))
         except queue.Full:
-            self._refused += 1
+            self._dropped += 1
 
     def close(self) -> None:
         """Write the buffered lines, unless that takes too long."""
         if self._thread.is_alive():
             with suppress(queue.Full):
-                self._waiting.put(None, timeout=CLOSE_S)
+                self._buffer.put(None, timeout=CLOSE_S)
                 self._thread.join(CLOSE_S)
         super().close()
 
@@ -129,7 +129,7 @@ class PrintingHandler(logging.Handler):
             descriptor, line = item
             if not line:
                 continue
-            lost = self._refused + self._failed
+            lost = self._dropped + self._failed
             if lost > self._reported:
                 line = f"{self._loss(lost - self._reported)}\n{line}"
             try:
@@ -149,21 +149,21 @@ class PrintingHandler(logging.Handler):
         Repeated lines are suppressed. Once a line stops repeating, this method queues its last suppressed occurrence.
         """
         while True:
-            with self._deciding:
+            with self._repeats_lock:
                 calm, waits = self._repeats.calm(), self._repeats.leaves_out
-            for record, left_out in calm:
-                self._print(_with_count(record, left_out) if left_out else record)
+            for record, suppressed in calm:
+                self._print(_with_count(record, suppressed) if suppressed else record)
             with suppress(queue.Empty):
-                return self._waiting.get(timeout=CALM_S if waits else None)
+                return self._buffer.get(timeout=CALM_S if waits else None)
 
     def _loss(self, count: int) -> str:
         text = "%d log lines before this one could not be written"
         return self.format(logging.LogRecord(__name__, logging.WARNING, __file__, 0, text, (count,), None))
 
 
-def _with_count(record: logging.LogRecord, left_out: int) -> logging.LogRecord:
+def _with_count(record: logging.LogRecord, suppressed: int) -> logging.LogRecord:
     counted = copy(record)
-    counted.msg, counted.args = "%s (%d more like this were left out)", (record.getMessage(), left_out)
+    counted.msg, counted.args = "%s (%d more like this were left out)", (record.getMessage(), suppressed)
     return counted
 
 

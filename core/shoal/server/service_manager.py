@@ -13,14 +13,14 @@ from typing import Final
 
 STATUS_S: Final = 30.0
 """The interval between status reports if the service manager has no watchdog."""
-_TURNS: Final = 4
+_REPORTS_PER_TIMEOUT: Final = 4
 """The number of reports per watchdog timeout. With four, the watchdog tolerates one late and one lost report."""
 
 
 class ServiceManager:
     """Sends reports to the service manager's socket, which the variables in `environ` name.
 
-    `turn_s` is the interval between reports, or None if there is no service manager.
+    `interval_s` is the interval between reports, or None if there is no service manager.
     """
 
     def __init__(self, environ: Mapping[str, str], pid: int) -> None:
@@ -28,9 +28,9 @@ class ServiceManager:
         self._address = f"\0{name[1:]}" if name.startswith("@") else name if name.startswith("/") else ""
         watchdog_us = environ.get("WATCHDOG_USEC", "")
         for_us = environ.get("WATCHDOG_PID", str(pid)) == str(pid)
-        self.turn_s: float | None = STATUS_S if self._address else None
+        self.interval_s: float | None = STATUS_S if self._address else None
         if self._address and for_us and watchdog_us.isdecimal() and int(watchdog_us) > 0:
-            self.turn_s = int(watchdog_us) / 1_000_000 / _TURNS
+            self.interval_s = int(watchdog_us) / 1_000_000 / _REPORTS_PER_TIMEOUT
 
     def notify(self, **values: object) -> None:
         """Send each keyword argument as `NAME=value`."""
@@ -44,6 +44,6 @@ class ServiceManager:
             sender.sendto("\n".join(lines).encode("utf-8", "replace"), self._address)
 
 
-def this_manager() -> ServiceManager:
+def current_service_manager() -> ServiceManager:
     """The service manager that started this process."""
     return ServiceManager(os.environ, os.getpid())

@@ -38,10 +38,10 @@ from shoal.node.node import Dependencies, Node
 from shoal.node.shared_clock import boot_id, keep_time, read_time
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
-from shoal.security.token_record import stand_alone
+from shoal.security.token_record import mark_standalone
 from shoal.security.tokens import TokenFile
 from shoal.server.log_lines import configure_logging
-from shoal.server.service_manager import this_manager
+from shoal.server.service_manager import current_service_manager
 from shoal.server.signals import Daemon
 from shoal.server.supervisor import Supervisor
 from shoal.storage.disk.files import FILES_PER_STORE, allow_files, read_past_cache
@@ -68,7 +68,7 @@ OTHER_FILES: Final = 256
 EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
-AskMember = Callable[[str, str], Awaitable[bytes | None]]
+GetFromMember = Callable[[str, str], Awaitable[bytes | None]]
 """Sends a GET request for a path to a member. Returns the body, or None if the member does not respond."""
 
 _log = logging.getLogger(__name__)
@@ -179,7 +179,7 @@ class Shoald:
             lan = await enter(await ClusterNode.open(config, dependencies=dependencies, clock=clock))
             self._cluster, self._node = lan, lan.node
             self._diagnostics.certificates["cluster"] = lambda: lan.transport.identity.certificate
-            return _Mode(TlsSessions(lan), partial(self._join_others, lan, clock))
+            return _Mode(TlsSessions(lan), partial(self._join_cluster, lan, clock))
         if config.mode == "jetstream":
             from shoal.jetstream.service import JetStreamNode
             from shoal.jetstream.sessions import TunnelSessions
@@ -194,7 +194,7 @@ class Shoald:
                 nats.problems,
             )
         self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
-        await asyncio.to_thread(stand_alone, config.data_dir)
+        await asyncio.to_thread(mark_standalone, config.data_dir)
         return None
 
     async def _unless_stopped(self, opening: Awaitable[JetStreamNode]) -> JetStreamNode:
@@ -242,7 +242,7 @@ class Shoald:
         if "logger" in self._config.telemetry_handlers:
             with suppress(AlreadyExists):  # a program that embeds this server may have attached the handler
                 telemetry.attach_default_handler()
-                self._stack.callback(_quietly, telemetry.detach_default_handler)
+                self._stack.callback(_detach_if_attached, telemetry.detach_default_handler)
         if "opentelemetry" in self._config.telemetry_handlers:
             from shoal.observe.otel import attach_opentelemetry
 
@@ -250,7 +250,7 @@ class Shoald:
             self._stack.push_async_callback(asyncio.to_thread, export.close)
         metrics = self._service.context.metrics
         metrics.attach()
-        self._stack.callback(_quietly, metrics.detach)
+        self._stack.callback(_detach_if_attached, metrics.detach)
 
     def _attach_diagnostics(self) -> None:
         """Give the HTTP API access to the recent log, the disk wear estimate, and the certificates in use."""
@@ -283,7 +283,7 @@ class Shoald:
         """Run the alarms and the connectors whenever this node is the leader."""
         context = self._service.context
         members = ClusterMembers(
-            context.cluster, self._config.data_dir, None if proxy is None else proxy.ask_member
+            context.cluster, self._config.data_dir, None if proxy is None else proxy.get_from_member
         )
         context.alarms, context.connectors = AlarmRunner(self._node, members), ConnectorRunner(self._node)
         for name, runner in (("alarms", context.alarms), ("connectors", context.connectors)):
@@ -298,7 +298,7 @@ class Shoald:
         fleet.registry.on_change = responder.wake
         self._supervisor.start("device discovery", responder.run)
 
-    async def _join_others(self, cluster: ClusterNode, clock: Clock) -> None:
+    async def _join_cluster(self, cluster: ClusterNode, clock: Clock) -> None:
         """Connect to the other members, and start discovery."""
         from shoal.discovery.beacon import Beacon
         from shoal.discovery.discovery import Discovery, read_secret
@@ -344,7 +344,7 @@ class Shoald:
         role = "" if self._cluster is None else f" as {info['role']}"
         return f"serving at {' '.join(self.urls)}{role}{full}"
 
-    async def touch_disk(self) -> None:
+    async def probe_disk(self) -> None:
         """Return when the disk has responded to a read. Raises OSError."""
         journal = self._config.data_dir / "journal"
         # Run in a worker thread, because even listing the directory can block.
@@ -388,7 +388,7 @@ async def serve(
     log: RecentLog | None = None,
 ) -> None:
     """Run a node until SIGTERM or SIGINT. A second signal ends the process immediately. Raises ShoalError."""
-    with Daemon(ready, await asyncio.to_thread(LogFiles), this_manager()) as daemon:
+    with Daemon(ready, await asyncio.to_thread(LogFiles), current_service_manager()) as daemon:
         if config.join_token_file is not None and config.tls_dir is not None:
             from shoal.enrolment.applicant import enrol_at_first_start
 
@@ -465,29 +465,29 @@ def require_tokens(config: Config, tokens: TokenFile) -> None:
 def allow_connections(count: int, stores: int) -> None:
     """Raise the open file limit to fit `count` connections and `stores` stores, as far as the system permits."""
     wanted = count + OTHER_FILES
-    most = allow_files(wanted + stores * FILES_PER_STORE)
-    if most < wanted:
+    allowed = allow_files(wanted + stores * FILES_PER_STORE)
+    if allowed < wanted:
         _log.warning(
             "this process may open only %d files, too few for %d connections: raise its limit (ulimit -n), or lower "
             "http.max_connections",
-            most,
+            allowed,
             count,
         )
 
 
-def _quietly(detach: Callable[[], None]) -> None:
+def _detach_if_attached(detach: Callable[[], None]) -> None:
     """Detach a telemetry handler. Ignore the error if the handler was already detached because it failed."""
     with suppress(ShoalError):
         detach()
 
 
 class ClusterMembers:
-    """Provides the members' liveness and disk usage to the alarms. `ask_member` is None on a standalone node."""
+    """Provides the members' liveness and disk usage to the alarms. `get_from_member` is None on a standalone node."""
 
-    def __init__(self, cluster: ServedCluster, data_dir: Path, ask_member: AskMember | None) -> None:
+    def __init__(self, cluster: ServedCluster, data_dir: Path, get_from_member: GetFromMember | None) -> None:
         self._cluster = cluster
         self._data_dir = data_dir
-        self._ask_member = ask_member
+        self._get_from_member = get_from_member
 
     def responding(self) -> dict[str, bool]:
         view = self._cluster.view()
@@ -495,9 +495,9 @@ class ClusterMembers:
         return lost | {member["id"]: member["alive"] for member in view["members"]}
 
     async def disk_percent(self, node_id: str) -> float | None:
-        if self._ask_member is None or node_id == self._cluster.view()["node_id"]:
+        if self._get_from_member is None or node_id == self._cluster.view()["node_id"]:
             health = await asyncio.to_thread(read_health, self._data_dir, time.time())
-        elif (response := await self._ask_member(node_id, "/v1/health")) is not None:
+        elif (response := await self._get_from_member(node_id, "/v1/health")) is not None:
             health = msgspec.json.decode(response, type=Health)
         else:
             return None

@@ -15,7 +15,7 @@ from typing import Final, Protocol, Self
 from shoal.server.service_manager import ServiceManager
 from shoal.system.safe_output import LogFiles
 
-_ENDING: Final = (signal.SIGTERM, signal.SIGINT)
+_STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 _log: Final = logging.getLogger(__name__)
 
 
@@ -34,7 +34,7 @@ class RunningNode(Protocol):
     def status(self) -> str:
         """Return a short, human-readable status."""
 
-    async def touch_disk(self) -> None:
+    async def probe_disk(self) -> None:
         """Return when the disk has responded. Raises OSError."""
 
 
@@ -42,16 +42,16 @@ def prepare_signals() -> None:
     """Set up signals for startup: SIGTERM and SIGINT end the process, and SIGHUP, SIGUSR1 and SIGUSR2 are ignored."""
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)
-    for number in _ENDING:
-        end_at_once_on(number)
+    for number in _STOP_SIGNALS:
+        exit_immediately_on(number)
 
 
-def end_at_once_on(number: signal.Signals) -> None:
+def exit_immediately_on(number: signal.Signals) -> None:
     """Make signal `number` end the process immediately, even as PID 1, where default actions are ignored."""
-    signal.signal(number, _end if os.getpid() == 1 else signal.SIG_DFL)
+    signal.signal(number, _exit if os.getpid() == 1 else signal.SIG_DFL)
 
 
-def _end(number: int, _frame: FrameType | None) -> None:
+def _exit(number: int, _frame: FrameType | None) -> None:
     os._exit(128 + number)
 
 
@@ -90,13 +90,13 @@ class Daemon:
 
     def __enter__(self) -> Self:
         """Install the signal handlers, and begin to report to the service manager."""
-        for number in _ENDING:
+        for number in _STOP_SIGNALS:
             self._loop.add_signal_handler(number, self._shut_down)
         self._loop.add_signal_handler(signal.SIGHUP, self._reload_wanted.set)
         self._tasks = [self._loop.create_task(self._reload_when_wanted())]
-        if self._manager.turn_s is not None:
+        if self._manager.interval_s is not None:
             self._manager.notify(STATUS="starting")
-            self._tasks.append(self._loop.create_task(self._report(self._manager.turn_s)))
+            self._tasks.append(self._loop.create_task(self._report(self._manager.interval_s)))
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -106,27 +106,27 @@ class Daemon:
 
     def _shut_down(self) -> None:
         _log.info("shutting down: finishing the requests in progress")
-        for number in _ENDING:
+        for number in _STOP_SIGNALS:
             self._loop.remove_signal_handler(number)
-            end_at_once_on(number)
+            exit_immediately_on(number)
         self._manager.notify(STOPPING=1, STATUS="shutting down: finishing the requests in progress")
         self.stop.set()
 
-    async def _report(self, turn_s: float) -> None:
+    async def _report(self, interval_s: float) -> None:
         """Report the status at each interval, and feed the watchdog only if the disk responds."""
         problem = ""
         while True:
-            await asyncio.sleep(turn_s)
+            await asyncio.sleep(interval_s)
             served, before = self._served, problem
             try:
                 if served is not None and not self.stop.is_set():
-                    async with asyncio.timeout(turn_s):
-                        await served.touch_disk()
+                    async with asyncio.timeout(interval_s):
+                        await served.probe_disk()
                     self._manager.notify(STATUS=served.status())
                 problem = ""
                 self._manager.notify(WATCHDOG=1)
             except OSError as error:  # includes TimeoutError
-                problem = str(error) or f"no response within {turn_s:g} s"
+                problem = str(error) or f"no response within {interval_s:g} s"
                 self._manager.notify(STATUS=f"the disk does not respond: {problem}")
             if problem and problem != before:
                 _log.error("the disk does not respond: %s", problem)
@@ -145,9 +145,9 @@ class Daemon:
                 )
 
     async def _reload(self) -> None:
-        complaint = await asyncio.to_thread(self._log_files.reopen)
-        if complaint:
-            _log.warning("%s", complaint)
+        warning = await asyncio.to_thread(self._log_files.reopen)
+        if warning:
+            _log.warning("%s", warning)
         if self._served is not None:
             self._manager.notify(RELOADING=1, MONOTONIC_USEC=time.monotonic_ns() // 1000)
             try:

@@ -196,12 +196,12 @@ async def test_a_bug_after_the_append_is_reported_and_the_append_is_not_repeated
 
 
 async def test_the_cache_of_paths_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "_KNOWN_PATHS", 3)
+    monkeypatch.setattr(service, "_CACHED_PATHS", 3)
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
         node = HttpNode(shoald.urls[0], session)
         for stream_id in ("a", "b", "c", "d", "e" * 300):
             assert (await node.append(stream_id, 1)).status == 201
-        assert list(shoald._service._known) == [("POST", "/v1/streams/d")]
+        assert list(shoald._service._route_cache) == [("POST", "/v1/streams/d")]
 
 
 @asynccontextmanager

@@ -220,7 +220,7 @@ async def test_an_unread_response_is_aborted_unless_it_is_a_live_tail(live: bool
         if not live and size > 1:
             return web.Response(body=b"x" * size)
         assert isinstance(request.protocol, Connection)
-        request.protocol.may_stall()
+        request.protocol.set_live()
         response = web.StreamResponse()
         await response.prepare(request)
         await response.write(b"x" * size)

@@ -20,7 +20,7 @@ from shoal.errors import TooBusy
 from shoal.http.protocol.bodies import LARGE_BYTES, BodyReader
 from shoal.http.protocol.connections import Connection, Connections
 from shoal.http.protocol.pacing import LARGE_BYTES as LARGE_RESPONSE
-from shoal.http.protocol.pacing import ByteBudget, Paced
+from shoal.http.protocol.pacing import ByteBudget, LargeResponse
 from shoal.types import Limits
 from tests.support.fixtures.http_node import HttpNode, Reply, running_node
 from tests.support.simulation.seeds import quick_first
@@ -109,7 +109,7 @@ async def test_a_large_response_is_written_in_parts() -> None:
     async def respond(request: web.BaseRequest) -> web.StreamResponse:
         assert isinstance(request.protocol, Connection)
         protocols.append(request.protocol)
-        paced = Paced(b"x" * 10_000_000, {})
+        paced = LargeResponse(b"x" * 10_000_000, {})
         await paced.send(request, budget)
         return paced
 

@@ -202,7 +202,7 @@ async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_c
 async def test_a_follower_limits_the_number_of_stalled_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(leader_proxy, "MOST_STALLED", 1)
+    monkeypatch.setattr(leader_proxy, "MAX_STALLED", 1)
     monkeypatch.setattr(leader_proxy, "STALLED_AFTER_S", 0.05)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster, AsyncExitStack() as stack:
         leader = await cluster.grow(2)

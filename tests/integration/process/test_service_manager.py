@@ -106,7 +106,7 @@ class FakeNode:
     async def reload(self) -> None:
         """The fake has no files to reload."""
 
-    async def touch_disk(self) -> None:
+    async def probe_disk(self) -> None:
         if self.broken is not None:
             raise self.broken
         if self.hangs:
@@ -137,7 +137,7 @@ async def test_the_watchdog_is_not_fed_while_the_disk_does_not_respond(
 
 
 @pytest.mark.parametrize(
-    ("environ", "turn_s"),
+    ("environ", "interval_s"),
     [
         ({}, None),
         ({"WATCHDOG_USEC": "1000000"}, None),
@@ -150,10 +150,10 @@ async def test_the_watchdog_is_not_fed_while_the_disk_does_not_respond(
     ],
 )
 def test_the_notification_interval_follows_the_environment_and_the_manager_may_be_missing(
-    environ: dict[str, str], turn_s: float | None
+    environ: dict[str, str], interval_s: float | None
 ) -> None:
     notifier = ServiceManager(environ, 7)
-    assert notifier.turn_s == turn_s
+    assert notifier.interval_s == interval_s
     notifier.notify(READY=1)
 
 

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from shoal.server.log_lines import WAITING_LINES, JsonFormatter, PrintingHandler, TextFormatter
+from shoal.server.log_lines import MAX_BUFFERED_LINES, JsonFormatter, PrintingHandler, TextFormatter
 
 FORGED = "a\n2026-01-01 00:00:00,000 ERROR   shoal the disk fails\x1b[2J\x9b\u2028\u202e\r"
 
@@ -20,15 +20,15 @@ def test_lines_dropped_while_the_pipe_is_full_are_reported_in_the_next_line(tmp_
     handler.setFormatter(JsonFormatter())
     long = "x" * 100_000  # This exceeds the pipe's buffer, so the thread blocks on the first line.
     handler.put(long, writing)
-    while handler._waiting.qsize():
+    while handler._buffer.qsize():
         pass
-    for _ in range(WAITING_LINES + 5):
+    for _ in range(MAX_BUFFERED_LINES + 5):
         handler.put("a line", writing)
     with os.fdopen(reading, "rb") as lines:
         assert lines.readline() == long.encode() + b"\n"
         loss = json.loads(lines.readline())
         assert loss["message"] == "5 log lines before this one could not be written"
-        assert [lines.readline() for _ in range(WAITING_LINES)] == [b"a line\n"] * WAITING_LINES
+        assert [lines.readline() for _ in range(MAX_BUFFERED_LINES)] == [b"a line\n"] * MAX_BUFFERED_LINES
         handler.close()
         os.close(writing)
         assert lines.read() == b""

@@ -38,8 +38,8 @@ async def read(
     budget = call.context.response_budget
     read_page = partial(_read, call, direction, since, until)
     page = await read_page(start, limit)
-    headers = preconditions.page_headers(page.version) | call.context.reply_headers(call.store)
-    response = call.in_parts(negotiation.NDJSON, headers=headers)
+    headers = preconditions.page_headers(page.version) | call.context.response_headers(call.store)
+    response = call.streaming_response(negotiation.NDJSON, headers=headers)
     if call.head_only:
         return response
     with budget.take(len(page.lines)):

@@ -94,40 +94,40 @@ async def _serve(
 ) -> web.StreamResponse:
     """Run `send` until the client disconnects, its token is revoked, the store is replaced, or the server stops."""
     context, store = call.context, call.store
-    headers = context.reply_headers(store)
+    headers = context.response_headers(store)
     unbuffered = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # otherwise nginx buffers events
-    response = call.in_parts(_MEDIA, headers=unbuffered | headers)
+    response = call.streaming_response(_MEDIA, headers=unbuffered | headers)
     if call.head_only:
         return response
-    _may_stall(call, patient=True)
+    _set_live(call, live=True)
     writer = LiveWriter(call.request, response, context.live_budget)
     delivery = asyncio.create_task(_deliver(send, writer, response, sends_end=sends_end))
     wait_s = _FIRST_S
     try:
-        async with cancellation.stop_signals(call) as ending:
+        async with cancellation.stop_signals(call) as signals:
             while store.history == headers[HISTORY] and await context.authenticator.still_valid(call.access):
                 done, _ = await asyncio.wait(
-                    {delivery, *ending}, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
+                    {delivery, *signals}, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED
                 )
                 if done:
                     break
                 if response.prepared:
-                    await writer.interject(_COMMENT)
+                    await writer.write_between_blocks(_COMMENT)
                 else:
                     await response.prepare(call.request)
                 wait_s = context.config.http.heartbeat_ms / 1000
     finally:
         await cancellation.cancel(delivery)
-    writer.require_whole()
-    _may_stall(call, patient=False)
+    writer.abort_if_partial()
+    _set_live(call, live=False)
     await response.prepare(call.request)
     await response.write_eof()
     return response
 
 
-def _may_stall(call: Call, *, patient: bool) -> None:
+def _set_live(call: Call, *, live: bool) -> None:
     if isinstance(call.request.protocol, Connection):
-        call.request.protocol.may_stall(patient=patient)
+        call.request.protocol.set_live(live=live)
 
 
 async def _deliver(
@@ -146,7 +146,7 @@ async def _deliver(
         if not response.prepared or problems.status_of(error) == 500:
             raise
         if sends_end:
-            writer.require_whole()
+            writer.abort_if_partial()
             await response.write(b"event: end\ndata: %b\n\n" % problems.encode(error))
         # NotFound means that the store was dropped, which the client learns when it reconnects.
         elif not isinstance(error, NotFound):

@@ -120,14 +120,14 @@ class Authenticator:
         self, tokens: Tokens, now_s: Callable[[], float] = time.monotonic, *, needs_tokens: bool = False
     ) -> None:
         self._source = tokens
-        self._needs_tokens = needs_tokens
+        self._always_requires_token = needs_tokens
         self._now_s = now_s
         self._loaded_at = float("-inf")
         self._tokens: Sequence[Token] = ()
-        self._guarded = True
+        self._requires_token = True
         self._loaded = False
         self._loading: asyncio.Future[None] | None = None
-        self._closed: ShoalError | None = None
+        self._refusal: ShoalError | None = None
         self.obstacle: Callable[[], ShoalError | None] = lambda: None
         """Returns the error with which to refuse all requests until the node has received its cluster's tokens."""
 
@@ -135,7 +135,7 @@ class Authenticator:
         """Whether requests need no token now."""
         if self.stale:
             await self.refresh()
-        return self._closed is None and not self._guarded
+        return self._refusal is None and not self._requires_token
 
     async def authorize(self, role: Role, authorization: str | None) -> Access:
         """Like `authorize_cached`, but reloads the tokens first if necessary."""
@@ -154,9 +154,9 @@ class Authenticator:
 
         Raises Unauthorized or Forbidden, and ConfigError if the token file is invalid.
         """
-        if self._closed is not None:
-            raise self._closed
-        if not self._guarded:
+        if self._refusal is not None:
+            raise self._refusal
+        if not self._requires_token:
             return EVERYTHING
         if not self._tokens:
             raise Unauthorized(
@@ -182,7 +182,7 @@ class Authenticator:
     async def refresh(self) -> None:
         """Reload the tokens. Concurrent callers share a single read."""
         if (obstacle := self.obstacle()) is not None:
-            self._closed = obstacle  # the cache stays stale, so the next request asks again
+            self._refusal = obstacle  # the cache stays stale, so the next request asks again
             return
         if self._loading is None:
             self._loading = asyncio.ensure_future(self._load())
@@ -192,12 +192,12 @@ class Authenticator:
         began_at = self._now_s()
         try:
             self._tokens, guards = await asyncio.to_thread(self._read)
-            self._guarded = guards or self._needs_tokens
-            self._closed = None
+            self._requires_token = guards or self._always_requires_token
+            self._refusal = None
         except ShoalError as error:
-            if self._closed is None:
+            if self._refusal is None:
                 _log.error("%s; all requests are refused until this is corrected", error)
-            self._closed = error
+            self._refusal = error
         finally:
             self._loading = None
         self._loaded, self._loaded_at = True, began_at
@@ -223,10 +223,10 @@ class Authenticator:
             return True
         if self.stale:
             await self.refresh()
-        if self._closed is not None:
+        if self._refusal is not None:
             return False
         if access.token is None:
-            return not self._guarded
+            return not self._requires_token
         return any(token.id == access.token.id for token in self._tokens)
 
 

@@ -29,7 +29,7 @@ RequestHead = web.BaseRequest | RawRequestMessage
 """A request, of which only the method and the headers are used."""
 
 
-class Browsers:
+class BrowserGuard:
     """Checks the headers that only browsers send. Requests without these headers are allowed."""
 
     def __init__(self, hosts: Iterable[str], origins: Iterable[str]) -> None:

@@ -18,16 +18,16 @@ T = TypeVar("T")
 async def stop_signals(call: Call) -> AsyncIterator[set[asyncio.Task[Any]]]:
     """Yield a set of tasks, one of which finishes on client disconnect, token revocation or server shutdown."""
     context = call.context
-    watching: set[asyncio.Task[Any]] = {asyncio.create_task(context.closing.wait())}
+    signals: set[asyncio.Task[Any]] = {asyncio.create_task(context.closing.wait())}
     protocol = call.request.protocol
     if isinstance(protocol, Connection):
-        watching.add(asyncio.create_task(protocol.lost()))
+        signals.add(asyncio.create_task(protocol.lost()))
     if call.access.token is not None:
-        watching.add(asyncio.create_task(context.authenticator.wait_revoked(call.access)))
+        signals.add(asyncio.create_task(context.authenticator.wait_revoked(call.access)))
     try:
-        yield watching
+        yield signals
     finally:
-        await cancel(*watching)
+        await cancel(*signals)
 
 
 async def cancel(*tasks: asyncio.Task[Any]) -> None:
@@ -39,16 +39,16 @@ async def cancel(*tasks: asyncio.Task[Any]) -> None:
             raise result
 
 
-async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
-    """Return the result of `work`, or `otherwise` if the server shuts down first.
+async def run(call: Call, work: Coroutine[Any, Any, T], default: T) -> T:
+    """Return the result of `work`, or `default` if the server shuts down first.
 
     Raises ConnectionResetError if the client disconnects, and Unauthorized if the client's token is revoked. In both
     cases `work` is cancelled.
     """
     task = asyncio.create_task(work)
-    async with stop_signals(call) as ending:
+    async with stop_signals(call) as signals:
         try:
-            await asyncio.wait({task, *ending}, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({task, *signals}, return_when=asyncio.FIRST_COMPLETED)
         finally:
             task.cancel()
             # Await the task, or asyncio would log its exception as never retrieved.
@@ -56,8 +56,8 @@ async def run(call: Call, work: Coroutine[Any, Any, T], otherwise: T) -> T:
     # The task may have finished before the cancellation, and then its result must not be lost.
     if not task.cancelled():
         return task.result()
-    if call.gone:
+    if call.disconnected:
         raise ConnectionResetError("the client disconnected before the response was sent")
     if call.context.closing.is_set():
-        return otherwise
+        return default
     raise Unauthorized("the token was revoked during the request")

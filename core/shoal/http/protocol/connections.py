@@ -157,14 +157,14 @@ class Connection(web.RequestHandler):
     """
 
     __slots__ = (
-        "_guard",
+        "_cancellable_task",
         "_head_bytes",
         "_head_since",
         "_head_timer",
+        "_live",
         "_lost",
-        "_patient",
-        "_reading",
         "_responses",
+        "_server",
         "_stall_timer",
         "_time",
         "_writable",
@@ -173,16 +173,16 @@ class Connection(web.RequestHandler):
     def __init__(self, server: Connections) -> None:
         loop = asyncio.get_running_loop()
         super().__init__(server, loop=loop, **_SETTINGS)
-        self._guard = server
+        self._server = server
         self._time = loop.time
         self._responses = 0
-        self._patient = False
+        self._live = False
         self._head_since = 0.0
         self._head_bytes = 0
         self._head_timer: asyncio.TimerHandle | None = None
         self._lost: asyncio.Future[None] | None = None
         self._stall_timer: asyncio.TimerHandle | None = None
-        self._reading: asyncio.Task[Any] | None = None
+        self._cancellable_task: asyncio.Task[Any] | None = None
         self._writable: asyncio.Event | None = None
 
     @property
@@ -195,9 +195,9 @@ class Connection(web.RequestHandler):
 
         If the request body was not read, close the connection after responding.
         """
-        self._reading = None
-        if self._patient:
-            self.may_stall(patient=False)
+        self._cancellable_task = None
+        if self._live:
+            self.set_live(live=False)
         if request.content.is_eof():
             self._responses += 1
         else:
@@ -209,8 +209,8 @@ class Connection(web.RequestHandler):
         The limit cannot be enforced in `Connections.__call__`, because asyncio may create many protocols before it
         reports the first connection.
         """
-        if self._guard.open >= self._guard.limit:
-            _refuse(transport, self._guard.limit)
+        if self._server.open >= self._server.limit:
+            _refuse(transport, self._server.limit)
             return
         super().connection_made(transport)
         self._await_head()
@@ -239,12 +239,12 @@ class Connection(web.RequestHandler):
         aiohttp would start a task for each request, which is slow. All other requests are left in aiohttp's queue:
         pipelined and invalid ones, upgrades, and those whose body is still arriving.
         """
-        loop, messages, task, guard = self._loop, self._messages, request.task, self._guard
+        loop, messages, task, server = self._loop, self._messages, request.task, self._server
         message, body = request._message, request.content  # noqa: SLF001 - the public name is deprecated
-        if not _is_whole(message, body):
+        if not _is_complete(message, body):
             return await super()._handle_request(request, start_time, request_handler)
         while True:
-            if (handler := await guard.try_shortcut(self, message, body)) is not None:
+            if (handler := await server.try_shortcut(self, message, body)) is not None:
                 request = web.BaseRequest(message, body, self, StreamWriter(self, loop), task, loop)
                 response, reset = await super()._handle_request(request, start_time, handler)
                 if reset or not response.keep_alive:
@@ -262,7 +262,7 @@ class Connection(web.RequestHandler):
             finally:
                 self._waiter = None
             following, body = messages[0]
-            if len(messages) > 1 or self._parser is None or not _is_whole(following, body):
+            if len(messages) > 1 or self._parser is None or not _is_complete(following, body):
                 return _STAYS_OPEN, False
             message = following
             messages.clear()
@@ -291,8 +291,8 @@ class Connection(web.RequestHandler):
             self._lost.set_result(None)
         if self._writable is not None:
             self._writable.set()
-        if self._reading is not None:
-            self._reading.cancel()
+        if self._cancellable_task is not None:
+            self._cancellable_task.cancel()
         super().connection_lost(exc)
 
     def cancel_if_lost(self) -> None:
@@ -302,7 +302,7 @@ class Connection(web.RequestHandler):
         """
         if self.transport is None:
             raise ConnectionResetError("the client disconnected before the response was sent")
-        self._reading = asyncio.current_task()
+        self._cancellable_task = asyncio.current_task()
 
     async def writable(self) -> None:
         """Wait until the socket accepts more data. Unlike aiohttp's `drain`, this is safe to cancel and call again.
@@ -323,7 +323,7 @@ class Connection(web.RequestHandler):
 
     def pause_writing(self) -> None:
         super().pause_writing()
-        if not self._patient:
+        if not self._live:
             self._watch_stall()
 
     def resume_writing(self) -> None:
@@ -334,13 +334,13 @@ class Connection(web.RequestHandler):
             self._stall_timer.cancel()
             self._stall_timer = None
 
-    def may_stall(self, *, patient: bool = True) -> None:
-        """Disable the timeout for stalled clients during a live response. `patient=False` enables it again."""
-        self._patient = patient
-        if patient and self.transport is not None:
+    def set_live(self, *, live: bool = True) -> None:
+        """Disable the timeout for stalled clients during a live response. `live=False` enables it again."""
+        self._live = live
+        if live and self.transport is not None:
             self.transport.set_write_buffer_limits(_LIVE_BUFFER_BYTES)
             _limit_unsent(self.transport)
-        if not patient and self.writing_paused and self._stall_timer is None:
+        if not live and self.writing_paused and self._stall_timer is None:
             self._watch_stall()
 
     def handle_error(
@@ -368,14 +368,14 @@ class Connection(web.RequestHandler):
     def _await_head(self) -> None:
         self._head_since = self._time()
         if self._head_timer is None:
-            self._head_timer = self._loop.call_later(self._guard.header_timeout_s, self._check_head)
+            self._head_timer = self._loop.call_later(self._server.header_timeout_s, self._check_head)
 
     def _check_head(self) -> None:
         """Close the connection if a request's head is overdue. For speed, successive requests share one timer."""
         self._head_timer = None
         if not self._head_since:
             return
-        left = self._head_since + self._guard.header_timeout_s - self._time()
+        left = self._head_since + self._server.header_timeout_s - self._time()
         if left > 0:
             self._head_timer = self._loop.call_later(left, self._check_head)
         else:
@@ -385,17 +385,17 @@ class Connection(web.RequestHandler):
         return 0 if self.transport is None else self.transport.get_write_buffer_size()
 
     def _watch_stall(self) -> None:
-        self._stall_timer = self._loop.call_later(self._guard.stall_s, self._check_stall, self._unsent())
+        self._stall_timer = self._loop.call_later(self._server.stall_s, self._check_stall, self._unsent())
 
     def _check_stall(self, before: int) -> None:
         unsent = self._unsent()
         if self.transport is not None and unsent >= before:
             self.transport.abort()
         else:
-            self._stall_timer = self._loop.call_later(self._guard.stall_s, self._check_stall, unsent)
+            self._stall_timer = self._loop.call_later(self._server.stall_s, self._check_stall, unsent)
 
 
-def _is_whole(message: object, body: StreamReader) -> TypeGuard[RawRequestMessage]:
+def _is_complete(message: object, body: StreamReader) -> TypeGuard[RawRequestMessage]:
     """Whether a valid HTTP/1.1 request has arrived completely, and its connection may carry further requests."""
     return (
         isinstance(message, RawRequestMessage)

@@ -22,7 +22,7 @@ from shoal.errors import InvalidRequest, Unavailable
 from shoal.http.protocol import pacing
 from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import BodyReader, decode
-from shoal.http.protocol.browser_guard import Browsers
+from shoal.http.protocol.browser_guard import BrowserGuard
 from shoal.http.protocol.routing import Route
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.feature_levels import LevelStatus
@@ -132,13 +132,13 @@ class ServedNode(Protocol):
         """A future that completes when the storage fails."""
 
 
-class ForwardsToLeader(Protocol):
+class LeaderForwarder(Protocol):
     """Forwards requests to the leader. See shoal.http.leader_proxy."""
 
     async def forward(self, call: Call) -> web.StreamResponse: ...
 
 
-class MakesBackups(Protocol):
+class BackupSource(Protocol):
     """Makes backups. See shoal.node.backups."""
 
     def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
@@ -229,7 +229,7 @@ class Context:
         self.config = config
         self.limits: Limits = config.limits
         self.authenticator = authenticator
-        self.browsers = Browsers(config.http.allowed_hosts, config.http.allowed_origins)
+        self.browsers = BrowserGuard(config.http.allowed_hosts, config.http.allowed_origins)
         self.ids = EventIds(now_ms=now_ms)
         self._now_ms = now_ms
         self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
@@ -241,9 +241,9 @@ class Context:
         self.openapi: Callable[[], bytes] = bytes
         """Generates the OpenAPI document, on first use only, because that takes half a second on a small board."""
         self.requests: Counter[int] = Counter()
-        self.leader_proxy: ForwardsToLeader | None = None
+        self.leader_proxy: LeaderForwarder | None = None
         """Set if the node is in a cluster."""
-        self.backups: MakesBackups | None = None
+        self.backups: BackupSource | None = None
         """Set if the node keeps its stores in files."""
         self.alarms: AlarmRunner | None = None
         self.connectors: ConnectorRunner | None = None
@@ -266,7 +266,7 @@ class Context:
         by_status = {f"http_answers_total:{status}": float(count) for status, count in self.requests.items()}
         return self.node.stats() | self.cluster.stats() | by_status
 
-    def reply_headers(self, store: LocalStore) -> dict[str, str]:
+    def response_headers(self, store: LocalStore) -> dict[str, str]:
         """Return the headers to include in every response about a store's events."""
         info = self.node.info()
         return {
@@ -321,7 +321,7 @@ class Call:
         return self.request.headers.get(CLIENT) if self.access.forwarded else self.request.remote
 
     @property
-    def gone(self) -> bool:
+    def disconnected(self) -> bool:
         """Whether the client has disconnected."""
         transport = self.request.transport
         return transport is None or transport.is_closing()
@@ -387,7 +387,7 @@ class Call:
             headers.add(hdrs.VARY, "Accept")
         self.context.browsers.share(self.request, response)
 
-    def in_parts(
+    def streaming_response(
         self, media: str, *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
         """Returns a streaming response."""
@@ -395,8 +395,8 @@ class Call:
         self.complete(response)
         return response
 
-    async def send(self, response: pacing.Paced) -> None:
-        """Send a large response, or only its head for a HEAD request. Raises the errors of `Paced.send`."""
+    async def send(self, response: pacing.LargeResponse) -> None:
+        """Send a large response, or only its head for a HEAD request. Raises the errors of `LargeResponse.send`."""
         self.complete(response)
         if not self.head_only:
             await response.send(self.request, self.context.response_budget)
@@ -422,9 +422,12 @@ class Call:
         self, body: bytes, content_type: str, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
         """Like `respond_with_data`, for a body that is already encoded."""
-        described = self.context.reply_headers(self.store) | {"Content-Type": content_type, **(headers or {})}
+        described = self.context.response_headers(self.store) | {
+            "Content-Type": content_type,
+            **(headers or {}),
+        }
         if len(body) > pacing.LARGE_BYTES:
-            return pacing.Paced(body, described)
+            return pacing.LargeResponse(body, described)
         return web.Response(body=body, headers=described)
 
     def _encoded(self, value: Any) -> bytes:

@@ -48,7 +48,7 @@ class LiveWriter:
         partly written block has changed. The client then reconnects and resumes.
         """
         if self._checksum is not None and not (blocks and zlib.crc32(blocks[0]) == self._checksum):
-            self.require_whole()
+            self.abort_if_partial()
         self._checksum = None
         size, sent = sum(map(len, blocks)), 0
         try:
@@ -63,12 +63,12 @@ class LiveWriter:
             self._is_reading = True
         return sent
 
-    async def interject(self, text: bytes) -> None:
+    async def write_between_blocks(self, text: bytes) -> None:
         """Write a short `text` between blocks. Does nothing if the socket is full or a block is partly written."""
         if not (self._offset or self._connection.writing_paused):
             await self._write(text)
 
-    def require_whole(self) -> None:
+    def abort_if_partial(self) -> None:
         """Abort the connection and raise ConnectionError if a block has been written only in part.
 
         Aborting makes the client discard the incomplete block.

@@ -42,10 +42,10 @@ class ByteBudget:
     """The memory budget for a server's large responses. One response may exceed it if no other is in memory."""
 
     def __init__(self, limits: Limits) -> None:
-        self._whole = max(_BUDGET_PAGES * limits.page_bytes, 1)
-        self.free = self._whole
+        self._capacity = max(_BUDGET_PAGES * limits.page_bytes, 1)
+        self.free = self._capacity
         self.freed = asyncio.Event()
-        self._first = asyncio.Lock()
+        self._waiters = asyncio.Lock()
 
     @contextmanager
     def take(self, size: int) -> Iterator[None]:
@@ -66,7 +66,7 @@ class ByteBudget:
 
         The caller must not hold another reservation, or several responses could deadlock.
         """
-        async with self._first:
+        async with self._waiters:
             while not self._fits(size):
                 self.freed.clear()
                 await self.freed.wait()
@@ -77,7 +77,7 @@ class ByteBudget:
             reservation.resize(0)
 
     def _fits(self, size: int) -> bool:
-        return size <= LARGE_BYTES or size <= self.free or self.free >= self._whole
+        return size <= LARGE_BYTES or size <= self.free or self.free >= self._capacity
 
 
 class LiveBudget:
@@ -92,20 +92,20 @@ class LiveBudget:
         """Limits how many live responses read old events at once, to keep reader threads free for other requests."""
 
 
-class Paced(web.StreamResponse):
+class LargeResponse(web.StreamResponse):
     """A large response whose whole body is in memory."""
 
     def __init__(self, body: bytes, headers: Mapping[str, str]) -> None:
         super().__init__(headers=headers)
         self.content_length = len(body)
-        self._left = body
+        self._unsent = body
 
     async def send(self, request: web.BaseRequest, budget: ByteBudget) -> None:
         """Send the body. Does nothing if it was sent already.
 
         Raises TooBusy before anything is sent, and ConnectionError if the client disconnects.
         """
-        body, self._left = self._left, b""
+        body, self._unsent = self._unsent, b""
         with budget.take(len(body)):
             await self.prepare(request)
             await write_parts(self, body)

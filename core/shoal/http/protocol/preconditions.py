@@ -31,7 +31,7 @@ _UNSUPPORTED: Final = {
 _CHECKED: Final = (MATCH, NONE_MATCH, *_UNSUPPORTED)
 
 
-def check_known(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
+def refuse_unsupported(request: web.BaseRequest, honoured: tuple[str, ...]) -> None:
     """Raise InvalidRequest if the request has a precondition header that is not listed in `honoured`."""
     headers = request.headers
     if not any(map(headers.__contains__, _CHECKED)):
@@ -96,7 +96,7 @@ def page_headers(version: int) -> dict[str, str]:
     return {"ETag": f'"{version}"', "Cache-Control": "no-store"}
 
 
-def is_known(call: Call, version: int) -> bool:
+def client_has_version(call: Call, version: int) -> bool:
     """Whether `If-None-Match` says that the client already has the stream at this version.
 
     Raises WrongExpectedVersion if `If-Match` names another version, and InvalidRequest if a header is malformed.
@@ -112,7 +112,7 @@ def is_known(call: Call, version: int) -> bool:
     return f'"{version}"' in _ANY_TAG.findall(tags)
 
 
-def one_expectation(*sources: int | UnsetType | None) -> int:
+def single_expected_version(*sources: int | UnsetType | None) -> int:
     """Return the one expected version among `sources` (query, body, header), or ANY_VERSION if there is none.
 
     Raises InvalidRequest if the version is invalid or is given more than once.
@@ -127,10 +127,10 @@ def one_expectation(*sources: int | UnsetType | None) -> int:
                 pointer="expected_version",
             )
         named = version
-    return ANY_VERSION if named is None else known_version(named, "expected_version")
+    return ANY_VERSION if named is None else check_expected_version(named, "expected_version")
 
 
-def known_version(version: int, pointer: str) -> int:
+def check_expected_version(version: int, pointer: str) -> int:
     """Check an expected version and return it. Raises InvalidRequest for -3, which has no meaning."""
     if version == params.NO_EXACT_VERSION:
         raise InvalidRequest(

@@ -57,7 +57,7 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     # All stores share one Raft log, so a read barrier on one store covers every store.
     for store in islice(call.context.node.stores.values(), 1):
         await store.read_barrier(query.consistency)
-    response = call.in_parts(negotiation.BINARY, headers={"Cache-Control": "no-store"})
+    response = call.streaming_response(negotiation.BINARY, headers={"Cache-Control": "no-store"})
     if call.head_only:
         return response
     async with aclosing(maker.parts(query.since)) as parts:

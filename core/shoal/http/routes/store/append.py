@@ -218,7 +218,7 @@ def _submit(
     path: str,
 ) -> Awaitable[_Outcome]:
     """Combine the options of the query, the body and the headers, and submit the append. Raises InvalidRequest."""
-    expected = preconditions.one_expectation(
+    expected = preconditions.single_expected_version(
         query.expected_version, body.expected_version, expected_by_header
     )
     reuse_ids = (_given_once("reuse_ids", query.reuse_ids, body.reuse_ids),)
@@ -362,7 +362,7 @@ def _parts(sent: _Writes) -> Sequence[SentWrite[SentEvent] | SentWrite[SentValue
 def _write(
     sent: SentWrite[SentEvent] | SentWrite[SentValue], limits: Limits, ids: EventIds, pointer: str
 ) -> Write:
-    expected = preconditions.known_version(sent.expected_version, f"{pointer}/expected_version")
+    expected = preconditions.check_expected_version(sent.expected_version, f"{pointer}/expected_version")
     return Write(sent.stream_id, expected, propose_all(sent.events, limits, ids, f"{pointer}/events"))
 
 

@@ -86,7 +86,7 @@ async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
             if not isinstance(result, ShoalError):
                 waiting = asyncio.ensure_future(result)
                 waiting.get_loop().call_soon(waiting.cancel)
-    return call.respond(AppendOutcomes(outcomes), headers=call.context.reply_headers(store))
+    return call.respond(AppendOutcomes(outcomes), headers=call.context.response_headers(store))
 
 
 async def _read(call: Call) -> list[SentAppend]:
@@ -110,7 +110,7 @@ def _start(call: Call, store: LocalStore, sent: SentAppend) -> Awaitable[Appende
     try:
         check_writable_stream_id(sent.stream_id, context.limits)
         call.access.check(sent.stream_id)
-        expected = preconditions.known_version(sent.expected_version, "expected_version")
+        expected = preconditions.check_expected_version(sent.expected_version, "expected_version")
         write = Write(
             sent.stream_id, expected, propose_all(sent.events, context.limits, context.ids, "/events")
         )

@@ -84,7 +84,9 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
         writer.encode, ()
     )  # a missing compression library raises here, before the HTTP status is sent
     headers = {"Cache-Control": "no-store", "Content-Disposition": f'attachment; filename="{name}"'}
-    response = call.in_parts(_MEDIA[suffix], headers=headers | call.context.reply_headers(call.store))
+    response = call.streaming_response(
+        _MEDIA[suffix], headers=headers | call.context.response_headers(call.store)
+    )
     if call.head_only:
         return response
     await response.prepare(call.request)

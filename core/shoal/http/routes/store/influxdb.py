@@ -89,7 +89,7 @@ class InfluxApi:
             state, status = ("pass", 200) if context.cluster.obstacle() is None else ("fail", 503)
             return _json({"name": "shoal", "status": state, "checks": [], "version": _VERSION}, status)
         access = await self._authorize(request, query)
-        preconditions.check_known(request, ())
+        preconditions.refuse_unsupported(request, ())
         if path == "/query":
             form = await context.bodies.read_inflated(request, _QUERY_BYTES)
             statement = query.get("q") or dict(parse_qsl(form.decode(errors="replace"))).get("q", "")

@@ -42,7 +42,7 @@ RESPONSE_POINTS: Final = 50_000
 SEARCHED_STREAMS: Final = 1_000
 """The most streams that one request examines."""
 MAX_LATEST: Final = 200
-LATEST_AT_ONCE: Final = 25
+LATEST_BATCH: Final = 25
 
 Field = Annotated[
     Text,
@@ -370,7 +370,7 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     found: list[LatestStream] = []
     done = 0
     while len(found) < limit and done < min(searched, len(names)):
-        some = names[done : min(done + LATEST_AT_ONCE, searched)]
+        some = names[done : min(done + LATEST_BATCH, searched)]
         found += (
             each
             for each in await call.store.scans.latest(some, scope)

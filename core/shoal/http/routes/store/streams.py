@@ -117,7 +117,7 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     since, until = query.since, query.until
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
-        preconditions.check_known(call.request, ())  # a live response has no ETag
+        preconditions.refuse_unsupported(call.request, ())  # a live response has no ETag
         # Check for a permanently deleted stream now, while an error can still set the HTTP status. A stream that does
         # not exist yet is no error, because a client may follow it.
         with suppress(StreamNotFound):  # the read starts after the last version, so it loads no event
@@ -150,13 +150,15 @@ async def _not_modified(call: Call) -> web.Response | None:
     if not preconditions.given(call.request):
         return None
     version = await call.store.streams.get_version(call.stream_id, consistency="local")
-    if version < 0 or not preconditions.is_known(call, version):
+    if version < 0 or not preconditions.client_has_version(call, version):
         return None
     return web.Response(status=304, headers=_head_of(call, version))
 
 
 def _head_of(call: Call, version: int) -> dict[str, str]:
-    return call.context.reply_headers(call.store) | preconditions.page_headers(version) | {"Vary": "Accept"}
+    return (
+        call.context.response_headers(call.store) | preconditions.page_headers(version) | {"Vary": "Accept"}
+    )
 
 
 @ROUTES.add(
@@ -267,7 +269,9 @@ def _listed(call: Call, query: StreamListing) -> str | None:
 )
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     """Delete the stream. Also succeeds if it does not exist."""
-    expected = preconditions.one_expectation(query.expected_version, preconditions.expected_by_header(call))
+    expected = preconditions.single_expected_version(
+        query.expected_version, preconditions.expected_by_header(call)
+    )
     await call.store.streams.delete(call.stream_id, hard=query.hard, expected_version=expected)
     return web.Response(status=204)
 

@@ -26,7 +26,7 @@ from shoal.http.formats import subscription_bodies as bodies
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
-from shoal.http.protocol.pacing import Paced
+from shoal.http.protocol.pacing import LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.response_json import AllStats, Attended, Checkpoint, Replayed, Skipped
@@ -160,13 +160,13 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
     """Respond with the events, and release their leases if sending fails. Raises ConnectionError, TooBusy."""
     leases = [event.lease for event in events]
     try:
-        if call.gone:
+        if call.disconnected:
             raise ConnectionResetError("the client disconnected before the response was sent")
         response = call.respond_with_data(
             bodies.DeliveredEvents([bodies.delivered(event, call.media) for event in events])
         )
         del events
-        if isinstance(response, Paced):
+        if isinstance(response, LargeResponse):
             await call.send(response)
     except (ConnectionError, TooBusy):
         with suppress(ShoalError):  # If releasing fails, the events are redelivered when the leases expire.
