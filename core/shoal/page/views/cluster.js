@@ -112,8 +112,7 @@ function memberActions(cluster, { id, alive, role }) {
 	const act = (action) => () => change(action, { node_id: id });
 	const voters = cluster.members.filter((other) => other.id !== id && other.role !== "learner");
 	const margin = voters.filter((other) => other.alive).length - Math.floor(voters.length / 2) - 1;
-	const afterwards =
-		margin < 0 ? "too few nodes would remain to store events" : `${count(margin, "node")} may fail`;
+	const afterwards = margin < 0 ? "too few nodes would remain to store events" : `${count(margin, "node")} may fail`;
 	return [
 		cluster.mode !== "jetstream" &&
 			confirmButton(
