@@ -268,6 +268,42 @@ async def test_an_ordered_stream_continues_when_its_last_parked_event_is_skipped
     assert await nothing(store)
 
 
+@pytest.mark.parametrize("durability", ["durable", "lazy"])
+async def test_events_parked_before_ordering_is_switched_on_hold_back_their_stream(store, durability):
+    await prepared(store, 2, ack_durability=durability)
+    first, second = leases(await pull(store, 2))
+    await store.subscriptions.nack("sub", [first], "park")
+    await store.subscriptions.nack("sub", [second], delay_ms=0)
+    await store.subscriptions.update("sub", ordered=True, ack_durability="durable")
+    await append(store, 3)
+    assert await nothing(store)
+    await store.subscriptions.ack_through("sub", 1)  # returns when all earlier changes are stored
+    assert await store.subscriptions.replay_parked("sub") == 3
+    assert positions(await pull(store, 3)) == [1, 2, 3]
+
+
+async def test_a_skip_after_ordering_is_switched_on_keeps_the_events_that_were_not_parked(store):
+    await prepared(store, 2)
+    first, second = leases(await pull(store, 2))
+    await store.subscriptions.nack("sub", [first], "park")
+    await store.subscriptions.nack("sub", [second], delay_ms=0)
+    await store.subscriptions.update("sub", ordered=True)
+    assert await store.subscriptions.skip_parked("sub") == 1
+    assert positions(await pull(store, 1)) == [2]
+
+
+async def test_a_replay_continues_when_ordering_is_switched_on(store):
+    await prepared(store, 1)
+    await store.subscriptions.nack("sub", leases(await pull(store, 1)), "park")
+    await store.subscriptions.replay_parked("sub")
+    replayed = leases(await pull(store, 1))
+    await store.subscriptions.update("sub", ordered=True)
+    await append(store, 2)
+    assert await nothing(store)
+    await store.subscriptions.ack_leases("sub", replayed)
+    assert positions(await pull(store, 1)) == [2]
+
+
 async def test_a_replayed_event_does_not_overtake_in_an_ordered_stream(store):
     await prepared(store, ordered=True)
     await store.subscriptions.nack("sub", leases(await pull(store, 3)), "park")

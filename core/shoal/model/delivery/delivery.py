@@ -31,6 +31,7 @@ from shoal.types import NackAction, SubscriptionOptions
 
 AHEAD_ITEMS: Final = 8_192
 """How many events may be tracked beyond `max_in_flight`: those read ahead or acknowledged out of order."""
+BEHIND_PARKED: Final = "behind an earlier parked event of the same stream"
 
 
 class Delivery:
@@ -90,15 +91,17 @@ class Delivery:
         return new
 
     def block(self, blocked: Mapping[str, int]) -> None:
-        """Set the number of parked events of each stream. Call this after a reset, before any event is offered."""
-        self._parked = ParkedStreams(blocked)
+        """Set the number of parked events of each stream. All changes must have been replicated."""
+        self._parked = ParkedStreams(blocked, self._window)
+
+    def park_blocked(self) -> None:
+        """Park the waiting events that were read before `block` made their streams blocked."""
+        for item in list(self._window):
+            if item.state in (READY, WAITING) and not item.replay and self._parked.blocks(item.stream_id):
+                self._park(item, BEHIND_PARKED, joins=self._parked.joins(item.stream_id))
 
     def change(self, options: SubscriptionOptions) -> None:
-        """Switch to new options. Existing deadlines are kept.
-
-        After `ordered` is switched on, events that were parked earlier do not hold back the later events of their
-        streams until the next restart.
-        """
+        """Switch to new options. Existing deadlines are kept. Call `block` after switching `ordered` on."""
         self._split_ranges()
         before, self.options = self.options, options
         if before.ordered != options.ordered:
@@ -195,8 +198,7 @@ class Delivery:
     def _offer(self, row: Row) -> None:
         item = self._admit(row)
         if self.options.ordered and self._parked.blocks(item.stream_id):
-            joins = self._parked.joins(item.stream_id)
-            self._park(item, "behind an earlier parked event of the same stream", joins=joins)
+            self._park(item, BEHIND_PARKED, joins=self._parked.joins(item.stream_id))
         elif item.suspect and item.failures > self.options.max_retries:
             self._park_stream_from(item, NODE_STOPPED)
         else:
@@ -581,7 +583,7 @@ class Delivery:
         if self.options.ordered:
             self._parked.replayed(item)
             if self._parked.stops(item.stream_id):
-                self._park(item, "behind an earlier parked event of the same stream")
+                self._park(item, BEHIND_PARKED)
 
     def _lease(self, item: Item, grant: Grant) -> None:
         """Lease a ready event to the consumer of `grant`, and append it to the events sent to that consumer."""

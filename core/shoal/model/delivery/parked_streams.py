@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from shoal.model.delivery.window import Item
 
@@ -15,12 +15,15 @@ class ParkedStreams:
     - The replay of a stream *stops* when a replayed event is parked again.
     """
 
-    def __init__(self, totals: Mapping[str, int]) -> None:
+    def __init__(self, totals: Mapping[str, int], window: Iterable[Item] = ()) -> None:
         self._counts = {stream_id: (total, 0) for stream_id, total in totals.items()}
         self._joined: set[int] = set()
         self._stopped: set[str] = set()
         self.skipping: dict[int, str] = {}
         """The parked events that a pending command will skip, as a map from position to stream id."""
+        for item in window:
+            if item.replay:
+                self.replayed(item)
 
     def blocks(self, stream_id: str) -> bool:
         """Whether the stream has parked events."""
@@ -88,5 +91,5 @@ class ParkedStreams:
         total += more
         if total > 0:
             self._counts[stream_id] = (total, replaying + more_replaying)
-        else:  # the count can be negative, because events parked before `ordered` was set were never counted
+        else:  # the count can be negative, until the counts are loaded after `ordered` is switched on
             self._counts.pop(stream_id, None)

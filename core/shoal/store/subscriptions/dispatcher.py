@@ -63,6 +63,9 @@ class Dispatcher:
         self._lazy_timer: asyncio.TimerHandle | None = None
         self._logged_overdue = False
         self._blocked_wanted = False
+        self._parking_wanted = False
+        self._revision = 0
+        """Increases with every settlement and every change of the subscription."""
         suspects = context.memory.state.position if resumed else 0
         term = context.leadership.term
         self._begin(
@@ -213,6 +216,10 @@ class Dispatcher:
         """Lease up to `count` events to a consumer, without waiting for new ones."""
         await self._load_blocked()
         delivery = self.delivery
+        if self._parking_wanted:  # not in `_load_blocked`, or a skip would discard these events too
+            self._parking_wanted = False
+            delivery.park_blocked()
+            self._replicate()
         batch: list[Delivered] = []
         while not batch and delivery is self.delivery:
             if not delivery.consumers.is_active(consumer, delivery.options):
@@ -328,11 +335,21 @@ class Dispatcher:
         return rows
 
     async def _load_blocked(self) -> None:
-        """After a reset, find out which streams are still blocked by parked events."""
-        if self._blocked_wanted:
+        """After a reset or a switch to `ordered`, find out which streams are blocked by parked events."""
+        while self._blocked_wanted:
+            self._require_running()
+            delivery = self.delivery
+            try:
+                await self.flush()
+            except NotFound:
+                if delivery is self.delivery:  # otherwise the subscription was reset, so continue
+                    raise
+            revision = self._revision
             blocked = await blocked_streams(self._context, self._name)
-            self.delivery.block(blocked)
-            self._blocked_wanted = False
+            # The stored counts are exact only if no event was parked or acknowledged meanwhile.
+            if revision == self._revision and self._writer.idle and not self.delivery.unreplicated:
+                self.delivery.block(blocked if self.delivery.options.ordered else {})
+                self._blocked_wanted, self._parking_wanted = False, True
 
     async def _load_replays(self, delivery: Delivery) -> None:
         """Load the next parked events to replay, unless many events are already waiting for delivery."""
@@ -583,6 +600,7 @@ class Dispatcher:
             self._finish(delivery, writer, error)
 
     def _finish(self, delivery: Delivery, writer: AckWriter, error: BaseException | None) -> None:
+        self._revision += 1
         if error is None:
             delivery.confirm()
         else:
@@ -608,9 +626,12 @@ class Dispatcher:
     def changed(self, change: SubscriptionChanged) -> None:
         """Apply a change of the subscription: new options, a replay, a skip, or a reset."""
         state = change.state
+        self._revision += 1
         if state.life != self.delivery.life:
             self._restart(state)
         elif state.options != self.delivery.options:
+            if state.options.ordered != self.delivery.options.ordered:
+                self._blocked_wanted = state.options.ordered
             self.delivery.change(state.options)
             self._wake()
         self.delivery.unparked(change.unpark)
