@@ -27,6 +27,7 @@ from typing import Any, Final, Literal, Self
 
 from shoal.base.futures import cancel_and_wait
 from shoal.client import RemoteStore, connect
+from shoal.client.remote import check_store_name
 from shoal.errors import InvalidRequest, NotFound
 from shoal.store.api import Consumer
 from shoal.types import (
@@ -68,6 +69,7 @@ class Gateway:
 
     def store(self, store_id: str) -> RemoteStore:
         """Return the remote store with this name, for operations that the gateway has no method for."""
+        check_store_name(store_id)
         if store_id not in self._stores:
             self._stores[store_id] = connect(*self._urls, store=store_id, **self._options)
         return self._stores[store_id]
@@ -337,6 +339,8 @@ class Gateway:
 
 def _limited(opts: Mapping[str, Any]) -> tuple[int | None, Direction]:
     """Return the limit and the direction from the `opts` of a time-based read. Raises InvalidRequest."""
+    if not isinstance(opts, Mapping):
+        raise InvalidRequest(f"opts must be a dict, not {type(opts).__name__}", pointer="opts")
     if unknown := set(opts) - {"direction", "limit"}:
         raise InvalidRequest(f"opts are direction and limit, not {sorted(unknown)}", pointer="opts")
     return opts.get("limit"), opts.get("direction", "forward")

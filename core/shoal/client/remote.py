@@ -180,6 +180,7 @@ def connect(
         if tls is None and ca_file is None:
             ca_file = os.environ.get("SHOAL_CA_FILE") or None
     store = "main" if store is None else store
+    check_store_name(store)
     if token:
         check_sendable(token)
     if ca_file is not None:
@@ -203,6 +204,12 @@ def connect(
     path = f"/v1/stores/{quote(store, safe='')}"
     transport = HttpTransport([_base(url) for url in urls], path, HttpExchange(token, tls), options)
     return RemoteStore(store, transport, EventIds(now_ms=lambda: clock.wall().epoch_us // 1000))
+
+
+def check_store_name(name: object) -> None:
+    """Raise ConfigError unless `name` is None or text that can be sent. The node checks the rest."""
+    if name is not None and not (isinstance(name, str) and name.isprintable()):
+        raise ConfigError("store", f"{name!r:.80} is not the name of a store, such as 'main'")
 
 
 def _base(url: str) -> str:

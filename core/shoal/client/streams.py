@@ -44,7 +44,7 @@ from shoal.model.reads.query import (
 )
 from shoal.model.time.timestamps import as_sent, parse_timestamp
 from shoal.store.api import Streams
-from shoal.store.common.checks import check_each, check_flag, flag, plain_version
+from shoal.store.common.checks import check_each, check_flag, flag, plain_version, removal_flags
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -165,6 +165,7 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> Scavenged:
+        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         fields = _removal_fields(before_version, before, keep_versions)
         fields |= {
             "require_snapshot": require_snapshot,
@@ -195,6 +196,7 @@ class RemoteStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> ScavengedStreams:
+        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         check_stream_id(pattern, BOUNDLESS, "pattern")
         fields = _removal_fields(before_version, before, keep_versions)
         fields |= {

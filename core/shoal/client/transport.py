@@ -18,6 +18,7 @@ from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
 from shoal.errors import InvalidRequest, OtherHistory, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
+from shoal.store.common.checks import check_history
 from shoal.types import JSON, Consistency
 
 MAX_CONCURRENT_CALLS = 100
@@ -203,6 +204,7 @@ class HttpTransport:
 
         Raises OtherHistory if both are set and differ.
         """
+        check_history(given or "")
         if given and self.history not in {"", given}:
             raise OtherHistory(given, self.history)
         return given or self.history

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import astuple
 
 from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
+from shoal.model.encoding.names import check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS, require_level
 from shoal.model.machine.retention_policies import (
@@ -100,6 +101,7 @@ class LocalRetention(Retention):
         return await self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
+        check_subscription_name(name, self._context.limits)
         return await self._plan(policy_named(await self.list(), name))
 
     async def list(self) -> builtins.list[RetentionPolicy]:
@@ -107,6 +109,7 @@ class LocalRetention(Retention):
         return [*self._context.memory.state.policies]
 
     async def remove(self, name: str) -> None:
+        check_subscription_name(name, self._context.limits)
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
     async def _plan(self, policy: RetentionPolicy) -> RetentionPlan:

@@ -44,6 +44,7 @@ from shoal.model.rows import (
 )
 from shoal.model.time.corrections import corrected_rows
 from shoal.model.time.timestamps import ALWAYS, Span, happened
+from shoal.store.common.checks import check_history
 from shoal.store.common.ports import Scope
 from shoal.types import AppendedMany, Query, Snapshot
 
@@ -93,6 +94,7 @@ class Memory:
     def require(self, history: str | None, position: int, pointer: str = "after") -> None:
         """Raise OtherHistory if `history` is not this log's id, or InvalidRequest if `position` is past its end."""
         if history and history != self.history:
+            check_history(history)
             raise OtherHistory(history, self.history)
         check_reached(position, self.state.position, pointer)
 

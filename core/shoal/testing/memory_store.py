@@ -17,7 +17,12 @@ from shoal.base.clock import Clock
 from shoal.base.ids import EventIds
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamTombstoned, Timeout
-from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
+from shoal.model.encoding.names import (
+    check_event_id,
+    check_stream_id,
+    check_subscription_name,
+    check_writable_stream_id,
+)
 from shoal.model.machine.commands import (
     CorrectTimes,
     CutStream,
@@ -43,7 +48,18 @@ from shoal.model.time.steady_time import ClockState
 from shoal.model.time.timestamps import ALWAYS, beginning_of, between, happened, parse_timestamp, span_of
 from shoal.store.api import Retention, Store, documented_by
 from shoal.store.common.causation_walk import Lookups, find
-from shoal.store.common.checks import check_writes, flag, plain_version
+from shoal.store.common.checks import (
+    check_consistency,
+    check_expected_version,
+    check_flag,
+    check_range,
+    check_stream_texts,
+    check_writes,
+    flag,
+    is_backward,
+    plain_version,
+    removal_flags,
+)
 from shoal.store.common.ports import Scope
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.streams.aggregation import AggregateRequest, Aggregation
@@ -99,6 +115,10 @@ class MemoryStreams(InProcessStreams):
     ) -> AppendedMany:
         for write in writes:
             check_writable_stream_id(write.stream_id, self._limits)
+            check_expected_version(write.expected_version)
+        for deletion in reuse_ids:
+            _check_number("reuse_ids", deletion)
+        check_flag("skip_known", skip_known)
         check_writes([w.stream_id for w in writes], sum(len(w.events) for w in writes), self._limits)
         if condition is not None:
             condition = check_condition(condition, self._limits)
@@ -118,14 +138,19 @@ class MemoryStreams(InProcessStreams):
         direction: Direction = "forward",
         since: Moment | None = None,
         until: Moment | None = None,
-        **_: Any,
+        *,
+        consistency: Consistency | None = None,
     ) -> StreamPage:
+        check_stream_id(stream_id, self._limits)
+        start = plain_version(start)
+        _check_number("from", start)
+        _check_page(count, consistency)
         await check_bounds(self, {"since": since, "until": until}, None)
         head, when = self._memory.live_head(stream_id), between(since, until) or ALWAYS
         rows = [
             row for row in self._memory.readable() if row[STREAM_ID] == stream_id and when.has(happened(row))
         ]
-        if direction == "forward":
+        if not is_backward(direction):
             rows = [row for row in rows if row[VERSION] >= (start or 0)]
         else:
             rows = [row for row in reversed(rows) if start is None or row[VERSION] <= start]
@@ -141,14 +166,16 @@ class MemoryStreams(InProcessStreams):
         direction: Direction = "forward",
         *,
         history: str | None = None,
-        **_: Any,
+        consistency: Consistency | None = None,
     ) -> EventsPage:
+        _check_number("after", after)
+        _check_page(count, consistency)
         matches, when = compile_filter(check_filter(selection, self._limits)), span_of(selection) or ALWAYS
         await check_bounds(
             self, {"since": selection.since, "until": selection.until}, None, scope_of(selection)
         )
         head = self._memory.state.position
-        self._memory.require(history, (after or 0) - (direction == "backward"))
+        self._memory.require(history, (after or 0) - is_backward(direction))
         rows = [row for row in self._memory.readable() if selected(matches, row, when)]
         if direction == "forward":
             start, end = after or 0, head
@@ -168,6 +195,9 @@ class MemoryStreams(InProcessStreams):
         history: str | None = None,
         **_: Any,
     ) -> AsyncGenerator[tuple[list[Event], int | None], None]:
+        _check_number("after", after)
+        if stream_id is not None:
+            check_stream_id(stream_id, self._limits)
         memory, selection = self._memory, check_filter(selection, self._limits)
         matches = compile_filter(selection if stream_id is None else replace(selection, system=True))
         when = beginning_of(selection)
@@ -190,12 +220,23 @@ class MemoryStreams(InProcessStreams):
                     await memory.grown.wait()
 
     async def find_event(
-        self, event_id: str, stream_id: str | None = None, *, patterns: tuple[str, ...] = (), **_: Any
+        self,
+        event_id: str,
+        stream_id: str | None = None,
+        *,
+        patterns: tuple[str, ...] = (),
+        consistency: Consistency | None = None,
     ) -> Event:
+        check_event_id(event_id, self._limits)
+        if stream_id is not None:
+            check_stream_id(stream_id, self._limits)
+        check_consistency(consistency)
         lookups = MemoryLookups(self._memory.readable(), Scope(patterns))
         return Event.of_row(find(lookups, event_id, stream_id))
 
-    async def get_version(self, stream_id: str, **_: Any) -> int:
+    async def get_version(self, stream_id: str, *, consistency: Consistency | None = None) -> int:
+        check_stream_id(stream_id, self._limits)
+        check_consistency(consistency)
         head = self._memory.head(stream_id)
         return -1 if head is None else head.actual
 
@@ -207,8 +248,11 @@ class MemoryStreams(InProcessStreams):
         count: int = 100,
         *,
         system: bool = False,
-        **_: Any,
+        consistency: Consistency | None = None,
     ) -> StreamsPage:
+        prefix = prefix or ""
+        check_stream_texts(self._limits, prefix=prefix or None, pattern=pattern, after=after)
+        _check_page(count, consistency)
         heads = self._memory.heads
         names = sorted(listed(heads, prefix, pattern, after, system=system))
         found = [StreamInfo(name, heads[name].version) for name in names if heads[name].live]
@@ -218,6 +262,8 @@ class MemoryStreams(InProcessStreams):
         self, stream_id: str, *, hard: bool = False, expected_version: int = ANY_VERSION
     ) -> None:
         check_writable_stream_id(stream_id, self._limits)
+        expected_version = plain_version(expected_version)
+        check_expected_version(expected_version)
         await self._memory.run(
             DeleteStream(self._memory.name, stream_id, expected_version, flag("hard", hard))
         )
@@ -230,7 +276,7 @@ class MemoryStreams(InProcessStreams):
         before: Moment | None = None,
         keep_versions: int | None = None,
         require_snapshot: bool = True,
-        force: bool = False,  # noqa: ARG002 - there are no subscriptions
+        force: bool = False,
         limit: int | None = None,
         dry_run: bool = False,
         archive: str | None = None,
@@ -238,6 +284,7 @@ class MemoryStreams(InProcessStreams):
         check_stream_id(stream_id, self._limits)
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
+        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         self._check_archive(archive)
         head = self._memory.live_head(stream_id)
         recent = None
@@ -258,6 +305,16 @@ class MemoryStreams(InProcessStreams):
         return Scavenged(stream_id, stop, len(rows), size, end - stop, dry_run)
 
 
+def _check_number(name: str, value: int | None) -> None:
+    if value is not None:
+        check_range(name, value, 0, MAX_VERSION)
+
+
+def _check_page(count: int, consistency: Consistency | None) -> None:
+    check_range("limit", count, 1, MAX_VERSION)
+    check_consistency(consistency)
+
+
 class MemorySnapshots(InProcessSnapshots):
     """`shoal.store.api.Snapshots` over a dict."""
 
@@ -269,8 +326,9 @@ class MemorySnapshots(InProcessSnapshots):
         await self._memory.run(command)
 
     async def _read(
-        self, stream_id: str, version: int | None, _consistency: Consistency | None, *, latest: bool
+        self, stream_id: str, version: int | None, consistency: Consistency | None, *, latest: bool
     ) -> list[Snapshot]:
+        check_consistency(consistency)
         saved = self._memory.saved
         found = [saved[key] for key in sorted(saved) if key[0] == stream_id and version in (None, key[1])]
         return found[-1:] if latest else found
@@ -290,6 +348,7 @@ class MemoryCausation(InProcessCausation):
 
     async def _read_barrier(self, consistency: Consistency | None) -> None:
         """Return at once, because the store has no replicas."""
+        check_consistency(consistency)
 
     async def _read(self, read: Callable[[Lookups], T]) -> T:
         return read(MemoryLookups(self._memory.readable(), self._scope))
@@ -337,12 +396,14 @@ class MemoryRetention(Retention):
         return self._plan(policy)
 
     async def get(self, name: str) -> RetentionPlan:
+        check_subscription_name(name, self._limits)
         return self._plan(policy_named(await self.list(), name))
 
     async def list(self) -> builtins.list[RetentionPolicy]:
         return [*self._memory.state.policies]
 
     async def remove(self, name: str) -> None:
+        check_subscription_name(name, self._limits)
         await self._memory.run(RemoveRetention(self._memory.name, name))
 
     def _plan(self, policy: RetentionPolicy) -> RetentionPlan:
@@ -429,8 +490,9 @@ class MemoryStore:
         at: int | None = None,
         until: Moment | None = None,
         exact: bool = False,
-        **_: Any,
+        consistency: Consistency | None = None,
     ) -> AggregateResult:
+        check_consistency(consistency)
         aggregation = Aggregation(self.streams, AggregateRequest(stream_id, finalize, fold, at, until, exact))
         return await aggregation.result(partial(aggregation.snapshot_among, self.snapshots))
 

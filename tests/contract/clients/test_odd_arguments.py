@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from shoal.errors import InvalidRequest
+import pytest
+
+import shoal
+from shoal.errors import ConfigError, InvalidRequest
+from shoal.gateway import Gateway
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
 
 CALLS = {
@@ -17,20 +21,88 @@ CALLS = {
     "consistency": lambda store: store.streams.read_page("a", consistency=True),
     "scavenge": lambda store: store.streams.scavenge("a", keep_versions=1, limit="1"),
     "hard delete": lambda store: store.streams.delete("a", hard="false"),
+    "append": lambda store: store.streams.append("a", None, [NewEvent("t", {})]),
+    "skip known": lambda store: store.streams.append("a", ANY_VERSION, [NewEvent("t", {})], skip_known="no"),
+    "reuse ids": lambda store: store.streams.append("a", ANY_VERSION, [NewEvent("t", {})], reuse_ids="1"),
+    "delete at a version": lambda store: store.streams.delete("a", expected_version="0"),
+    "read a stream": lambda store: store.streams.read(7),
+    "read from": lambda store: store.streams.read("a", -1),
+    "read no events": lambda store: store.streams.read_all(count=0),
+    "read an event": lambda store: store.streams.read_event("a", None),
+    "version": lambda store: store.streams.get_version(None),
+    "history": lambda store: store.streams.read_events(EventFilter(), history=7),
+    "scavenge by force": lambda store: store.streams.scavenge("a", keep_versions=1, force="false"),
+    "scavenge a pattern": lambda store: store.streams.scavenge_matching(None, keep_versions=1),
+    "scavenge from": lambda store: store.streams.scavenge_matching("*", 7, keep_versions=1),
+    "scavenge no stream": lambda store: store.streams.scavenge_matching("b*", keep_versions=1, force="no"),
+    "get a policy": lambda store: store.retention.get(None),
+    "remove a policy": lambda store: store.retention.remove(""),
+    "aggregate": lambda store: store.aggregate("a", consistency="strong"),
+}
+SUBSCRIPTION_CALLS = {
     "unsubscribe": lambda store: store.subscriptions.unsubscribe(None, "sub"),
+    "pull": lambda store: store.subscriptions.pull(["sub"]),
 }
 
 
-async def test_an_argument_of_the_wrong_type_is_refused_and_changes_nothing(store):
-    await store.streams.append("a", ANY_VERSION, [NewEvent("t", {})])
-    await store.snapshots.save("a", 0, {})
-    await store.subscriptions.create("all", None, "sub")
+async def outcomes_of(calls, store):
     outcomes = {}
-    for name, call in CALLS.items():
+    for name, call in calls.items():
         try:
             outcomes[name] = await call(store)
         except Exception as error:  # noqa: BLE001 - the assertion shows every wrong outcome at once
             outcomes[name] = type(error)
-    assert outcomes == dict.fromkeys(CALLS, InvalidRequest)
-    assert await store.snapshots.exists_at("a", 0)
+    return outcomes
+
+
+async def test_an_argument_of_the_wrong_type_is_refused_and_changes_nothing(any_store):
+    await any_store.streams.append("a", ANY_VERSION, [NewEvent("t", {})])
+    await any_store.snapshots.save("a", 0, {})
+    assert await outcomes_of(CALLS, any_store) == dict.fromkeys(CALLS, InvalidRequest)
+    assert await any_store.snapshots.exists_at("a", 0)
+    assert await any_store.streams.get_version("a") == 0
+
+
+async def test_a_subscription_name_or_type_of_the_wrong_type_is_refused(store):
+    await store.subscriptions.create("all", None, "sub")
+    assert await outcomes_of(SUBSCRIPTION_CALLS, store) == dict.fromkeys(SUBSCRIPTION_CALLS, InvalidRequest)
     assert await store.subscriptions.exists("sub")
+
+
+async def test_none_means_no_prefix_and_0_and_1_count_as_flags(any_store):
+    await any_store.streams.append("a", ANY_VERSION, [NewEvent("t", {})] * 2)
+    assert await any_store.streams.list_streams(None) == ["a"]
+    options = {"keep_versions": 1, "require_snapshot": 0, "force": 0, "dry_run": 1}
+    planned = await any_store.streams.scavenge("a", **options)
+    assert planned.events == 1
+    assert planned.dry_run is True
+    assert (await any_store.streams.scavenge_matching("*", **options)).streams == [planned]
+
+
+async def test_require_snapshot_none_keeps_the_protection(any_store):
+    await any_store.streams.append("a", ANY_VERSION, [NewEvent("t", {})] * 2)
+    done = await any_store.streams.scavenge_matching("*", keep_versions=1, require_snapshot=None)
+    assert done.uncovered == ["a"]
+    with pytest.raises(InvalidRequest, match="snapshot"):
+        await any_store.streams.scavenge("a", keep_versions=1, require_snapshot=None)
+
+
+@pytest.mark.parametrize("name", [7, ["main"], "\ud800"])
+async def test_a_store_name_that_cannot_be_sent_is_refused(shoald, name):
+    with pytest.raises(ConfigError, match="name of a store"):
+        shoal.connect(*shoald.urls, store=name)
+    async with Gateway(*shoald.urls) as gateway:
+        with pytest.raises(ConfigError, match="name of a store"):
+            await gateway.get_version(name, "a")
+
+
+async def test_gateway_options_that_are_not_a_mapping_are_refused(shoald):
+    async with Gateway(*shoald.urls) as gateway:
+        with pytest.raises(InvalidRequest, match="opts must be a dict"):
+            await gateway.read_until("main", "a", "2100-01-01T00:00:00Z", 10)
+
+
+async def test_a_history_with_a_line_end_is_refused_before_the_first_response(shoald):
+    async with shoal.connect(*shoald.urls) as store:
+        with pytest.raises(InvalidRequest, match="history"):
+            await store.streams.read_events(EventFilter(), history="saved\n")

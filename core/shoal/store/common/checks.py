@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 from shoal.errors import BodyTooLarge, InvalidRequest
-from shoal.model.encoding.names import check_stream_id
-from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, Limits
+from shoal.model.encoding.names import check_stream_id, check_text
+from shoal.types import ANY_VERSION, MAX_VERSION, NO_STREAM, STREAM_EXISTS, Appended, Consistency, Limits
 
 V = TypeVar("V")
+
+_CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
 
 
 def check_expected_version(value: Any) -> None:
@@ -68,6 +70,36 @@ def flag(name: str, value: object) -> bool:
     if value not in (0, 1, None):
         check_flag(name, value)
     return bool(value)
+
+
+def removal_flags(require_snapshot: object, force: object, dry_run: object) -> tuple[bool, bool, bool]:
+    """Convert the flags of a scavenge to bools. None means the default, so it never switches a protection off."""
+    protected = require_snapshot is None or flag("require_snapshot", require_snapshot)
+    return protected, flag("force", force), flag("dry_run", dry_run)
+
+
+def check_consistency(value: object) -> None:
+    """Raise InvalidRequest unless `value` is None or a consistency level."""
+    if value is not None and value not in _CONSISTENCIES:
+        raise InvalidRequest(
+            f"consistency must be {', '.join(_CONSISTENCIES[:-1])} or {_CONSISTENCIES[-1]}",
+            pointer="consistency",
+        )
+
+
+def check_history(value: object) -> None:
+    """Raise InvalidRequest unless `value` is printable text, as every history id is."""
+    if not (isinstance(value, str) and value.isprintable()):
+        raise InvalidRequest(
+            f"history must be a value of `store.history`, not {value!r:.60}", pointer="history"
+        )
+
+
+def check_stream_texts(limits: Limits, **texts: object) -> None:
+    """Raise InvalidRequest unless each value is None or can be compared with stream ids."""
+    for name, value in texts.items():
+        if value is not None:
+            check_text(value, limits.stream_id_bytes, name)
 
 
 def page_size(name: str, requested: Any, limits: Limits) -> int:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Protocol, TypeVar, get_args
+from typing import Any, Protocol, TypeVar
 
 from shoal.accel.hash import xxh3_64
 from shoal.base.ids import EventIds
 from shoal.base.processes import not_ours, own
-from shoal.errors import InvalidRequest, NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
+from shoal.errors import NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
 from shoal.model.machine.commands import Append, Command, Settle, check_decodable
 from shoal.model.reads.query import check_reached
 from shoal.model.time.steady_time import ClockState
 from shoal.store.common.archives import Archives
+from shoal.store.common.checks import check_consistency, check_history
 from shoal.store.common.ports import Queries, Reader
 from shoal.store.common.read_limiter import ReadLimiter
 from shoal.store.pipeline.sequencer import Sequencer
@@ -60,7 +61,6 @@ class Leadership(Protocol):
         """Return the index of the entry that must be applied before a read. Raises NoLeader."""
 
 
-_CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
 _FREQUENT = (Append, Settle)
 """Commands that are too frequent for `check_decodable`. Their callers check every field."""
 
@@ -222,11 +222,7 @@ class StoreContext:
     def _needs_no_barrier(self, consistency: Consistency | None) -> bool:
         """Whether a read can begin without waiting. Raises InvalidRequest, and `closed_error()` once closed."""
         self._require_open()
-        if consistency is not None and consistency not in _CONSISTENCIES:
-            raise InvalidRequest(
-                f"consistency must be {', '.join(_CONSISTENCIES[:-1])} or {_CONSISTENCIES[-1]}",
-                pointer="consistency",
-            )
+        check_consistency(consistency)
         if consistency == "local":
             return True
         trusted = consistency == "leader" or not self.leadership.has_others
@@ -250,6 +246,7 @@ class StoreContext:
         """
         if history == self.history():
             return
+        check_history(history)
         # Catch up and compare again, because the client may have got `history` from a node that is ahead of this node.
         await self.read_barrier("linearizable")
         self._require_open()

@@ -8,16 +8,23 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Sequence
 from shoal.base.ids import EventIds
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, NotFound, StreamNotFound, StreamTombstoned
-from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.encoding.names import SYSTEM_PREFIX, check_text
 from shoal.model.machine import payload
 from shoal.model.machine.commands import Write
 from shoal.model.reads.query import query_filter
 from shoal.store.api import Streams
-from shoal.store.common.checks import check_each, plain_version
+from shoal.store.common.checks import (
+    check_each,
+    check_range,
+    check_stream_texts,
+    plain_version,
+    removal_flags,
+)
 from shoal.store.common.pages import events_of
 from shoal.store.streams import removals
 from shoal.store.streams.removals import NotCovered, check_removal
 from shoal.types import (
+    MAX_VERSION,
     Appended,
     AppendedMany,
     CaughtUp,
@@ -116,6 +123,7 @@ class InProcessStreams(Streams):
     async def read_event(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Event:
+        check_range("version", plain_version(version), 0, MAX_VERSION)
         page = await self.read_page(stream_id, version, 1, consistency=consistency)
         if not page.events or page.events[0].version != version:
             raise NotFound(
@@ -151,6 +159,9 @@ class InProcessStreams(Streams):
         dry_run: bool = False,
         archive: str | None = None,
     ) -> ScavengedStreams:
+        check_text(pattern, self._limits.stream_id_bytes, "pattern")
+        check_stream_texts(self._limits, start=start)
+        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)

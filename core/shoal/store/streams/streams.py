@@ -16,7 +16,6 @@ from shoal.model.encoding.names import (
     SYSTEM_PREFIX,
     check_event_id,
     check_stream_id,
-    check_text,
     check_writable_stream_id,
 )
 from shoal.model.machine.commands import Append, DeleteStream, Write, append_command, has_own_times
@@ -32,11 +31,13 @@ from shoal.store.common.checks import (
     check_expected_version,
     check_flag,
     check_range,
+    check_stream_texts,
     check_writes,
     flag,
     is_backward,
     page_size,
     plain_version,
+    removal_flags,
 )
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
@@ -204,8 +205,7 @@ class LocalStreams(InProcessStreams):
         check_stream_id(stream_id, context.limits)
         before_version = plain_version(before_version)
         check_removal(before_version, before, keep_versions, limit)
-        for name, value in (("require_snapshot", require_snapshot), ("force", force), ("dry_run", dry_run)):
-            flag(name, value)
+        require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         self._check_archive(archive)
         require_level(context.leadership.feature_level, CUTS, "removing the beginning of a stream")
         await context.read_barrier(None)
@@ -321,9 +321,8 @@ class LocalStreams(InProcessStreams):
     ) -> StreamsPage:
         context = self._context
         count = page_size("limit", count, context.limits)
-        for name, value in (("prefix", prefix or None), ("pattern", pattern), ("after", after)):
-            if value is not None:
-                check_text(value, context.limits.stream_id_bytes, name)
+        prefix = prefix or ""
+        check_stream_texts(context.limits, prefix=prefix or None, pattern=pattern, after=after)
         await context.read_barrier(consistency)
         changed = context.memory.changed_heads()
         # Fetch extra rows, because streams with uncommitted deletes are filtered out below.

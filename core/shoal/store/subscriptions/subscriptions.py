@@ -273,7 +273,7 @@ class LocalSubscriptions(Subscriptions):
 
     async def _await_state(self, name: str) -> SubscriptionState:
         """Return the subscription's state. If the name is unknown, first await a read barrier to catch up."""
-        if name not in self._context.memory.subscriptions:
+        if type(name) is not str or name not in self._context.memory.subscriptions:
             await self._context.read_barrier(None)
         return self._state(name)
 
