@@ -27,6 +27,19 @@ def test_a_text_that_has_not_changed_is_still_a_state(page, visit, store) -> Non
     expect(page.locator("text.inside")).to_have_text("heating")
 
 
+def test_times_with_seconds_do_not_overlap_in_a_small_chart(page, visit, store) -> None:
+    record(store, "plug", "measured", [(0, {"watts": 41, "volts": 230, "amperes": 0.2, "hertz": 50})])
+    page.set_viewport_size({"width": 800, "height": 900})
+    visit("now?range=1 min")
+    chart = page.locator(".chart", has_text="volts")
+    expect(chart.locator("strong")).to_have_text("230 V")
+    expect(chart.locator("text.time").first).to_be_visible()
+    boxes = chart.evaluate(
+        "chart => [...chart.querySelectorAll('text.time')].map(each => each.getBoundingClientRect().toJSON())"
+    )
+    assert all(earlier["right"] < later["left"] for earlier, later in pairwise(boxes))
+
+
 def test_the_value_axis_has_distinct_labels_around_any_values(page, visit) -> None:
     most = sys.float_info.max
     constant = [(each, each) for each in (0, 21.5, -40, 1e-9, 5e-324, 1e21, most)]

@@ -125,7 +125,8 @@ export class Chart {
 			[shapes, labels] = bandShapes(lines, states, end, x, this.#width);
 			summary = `States: ${visible(states.join(", "), 200)}`;
 		} else if (values.length) [shapes, labels, ticks, summary] = this.#numbers(values, alarms.limits);
-		const times = timeTicks(from, until, Math.max(4, this.#width / 80));
+		const fewest = until - from > 120_000 ? 4 : 2; // a short range has wider labels, with seconds
+		const times = timeTicks(from, until, Math.max(fewest, this.#width / 80));
 		patch(
 			this.#shapes,
 			path("grid", `M0,100H100${times.map(([ms]) => `M${x(ms)},0V100`).join("")}`),
