@@ -126,6 +126,16 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
         assert json.loads(await shoal(node, "input list --json")) == {"inputs": []}
 
 
+async def test_a_wildcard_of_the_wrong_kind_gets_a_warning(tmp_path):
+    url = f"mqtt://127.0.0.1:{free_port()}"
+    async with running_node(tmp_path) as node:
+        assert "no wildcard" in await shoal(node, f"input set home {url} --topic a --topic 'zigbee2mqtt/*'")
+        assert "no wildcard" in await shoal(node, f"input set home {url} --topic '#' --exclude 'bridge*'")
+        assert "no wildcard" not in await shoal(node, f"input set home {url} --topic 'zigbee2mqtt/+'")
+        assert "no wildcard" in await shoal(node, f"output set live {url} --stream 'home/#'")
+        assert "no wildcard" not in await shoal(node, f"output set live {url} --stream 'home/a+b/*'")
+
+
 async def test_the_commands_for_parked_events_name_an_unknown_output(tmp_path):
     async with running_node(tmp_path) as node:
         expected = await shoal(node, "output test nobody", NOT_FOUND)

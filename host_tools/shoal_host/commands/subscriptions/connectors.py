@@ -90,6 +90,9 @@ def set_input(target: Target, name: str, address: str | None, *, as_json: bool, 
     and set SHOAL_CONNECTOR_URL. If the broker cannot be reached, the command warns, and the node keeps trying.
     """
     _set("input", target, name, {"url": address, **options}, as_json=as_json)
+    for topic in (*options["topics"], *options["exclude"]):
+        if "*" in topic:  # only a warning, because a topic may contain a star
+            note(f"warning: * is no wildcard in {topic!r}: write + for one level, or # for all the rest")
 
 
 @output.command(
@@ -121,6 +124,8 @@ def set_output(target: Target, name: str, address: str | None, *, as_json: bool,
     cannot be reached, the command warns, and the node keeps trying.
     """
     _set("output", target, name, {"url": address, **options}, as_json=as_json)
+    if {"+", "#"} & set((options["stream_pattern"] or "").split("/")):
+        note("warning: + and # are no wildcards in --stream: write * for any text")
 
 
 def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_json: bool) -> None:
