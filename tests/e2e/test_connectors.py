@@ -136,6 +136,15 @@ async def test_a_wildcard_of_the_wrong_kind_gets_a_warning(tmp_path):
         assert "no wildcard" not in await shoal(node, f"output set live {url} --stream 'home/a+b/*'")
 
 
+async def test_a_message_with_an_unreadable_time_is_not_listed_as_lost(tmp_path, broker):
+    async with running_node(tmp_path) as node:
+        await shoal(node, f"input set home {broker.url} --topic plug --time-field Time")
+        await until(node, "/v1/inputs/home", lambda status: status["state"] == "running")
+        await asyncio.to_thread(broker.publish, "plug", json.dumps(TASMOTA))
+        await until(node, "/v1/inputs/home", lambda status: status["refusals"])
+        assert "home had a problem with plug: stored with the time" in await shoal(node, "input list")
+
+
 async def test_the_commands_for_parked_events_name_an_unknown_output(tmp_path):
     async with running_node(tmp_path) as node:
         expected = await shoal(node, "output test nobody", NOT_FOUND)

@@ -50,7 +50,7 @@ function connectorCard(kind, { name, url, topics, stream_pattern, status }, cont
 		stack(
 			error && (state === "failing" ? warning(error) : notice("Last error: ", error)),
 			status.refusals.map(({ subject, reason }) =>
-				warning(kind === "input" ? "Not stored: " : "Parked: ", text(subject, 200), ": ", text(reason, 300)),
+				warning(kind === "input" ? "Problem with " : "Parked: ", text(subject, 200), ": ", text(reason, 300)),
 			),
 		),
 		controls,

@@ -180,7 +180,7 @@ def _print_list(kind: Kind, found: list[Input | Output]) -> None:
             )
             note(one_line(f"{each.name} {what}: {status.last_error}"))
         for refusal in status.refusals:
-            what = "could not store" if kind == "input" else "parked"
+            what = "had a problem with" if kind == "input" else "parked"
             note(one_line(f"{each.name} {what} {refusal.subject}: {refusal.reason}"))
 
 
