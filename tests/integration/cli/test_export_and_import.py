@@ -24,7 +24,10 @@ from shoal.base.tagged import Sum
 from shoal.errors import Unavailable
 from shoal.export_file import Header, Reader, Writer
 from shoal.http.routes.store import export as route
+from shoal.storage.disk.files import RealFiles
+from shoal.storage.transfer.archive_files import MARKER, ArchiveDirectory
 from shoal.store.api import Store
+from shoal.store.common.archives import Archived
 from shoal.store.transfer import exporting, importing
 from shoal.types import EventFilter
 from shoal_host.group import main
@@ -245,6 +248,43 @@ async def test_archives_must_come_oldest_first_and_may_overlap(
     assert "lacks its events before version 4" in await new.shoal("import", tmp_path / "3", code=3)
     await new.shoal("import", *(tmp_path / name for name in "1231"))
     assert await new.content() == await old.content()
+
+
+@pytest.mark.parametrize("deleted", [("old",), ("new",), ("old", "new")])
+async def test_archives_continue_a_stream_that_began_again_after_a_deletion(
+    old: Board, new: Board, tmp_path: Path, deleted: tuple[str, ...]
+) -> None:
+    for name in deleted:
+        each, count = {"old": (old, 2), "new": (new, 3)}[name]
+        await each.count_to("s", count)
+        await each.store.streams.delete("s")
+    await old.count_to("s", 6)
+    events, content = await old.store.streams.read("s"), await old.content()
+    (tmp_path / MARKER).touch()
+    for part in (events[:2], events[2:4], events[4:5]):
+        directory = ArchiveDirectory(RealFiles(), tmp_path, f"{part[0].version:x}")
+        await asyncio.to_thread(directory.write, Archived("main", "0", events[0].version, part))
+    first, second, third = await asyncio.to_thread(sorted, tmp_path.rglob("*.lz4"))
+    await old.store.streams.scavenge("s", keep_versions=1, require_snapshot=False)
+    await old.shoal("export", tmp_path / "rest.jsonl")
+    await new.shoal("import", second, code=3)
+    await new.shoal("import", first)
+    await new.shoal("import", third, code=3)
+    await new.shoal("import", first, second, third, tmp_path / "rest.jsonl")
+    assert await new.content() == content
+
+
+async def test_an_archive_does_not_continue_events_that_were_deleted_before_it(
+    old: Board, new: Board, file: Path
+) -> None:
+    await old.count_to("s", 2)
+    await old.shoal("export", file)
+    await new.shoal("import", file)
+    await old.store.streams.delete("s")
+    await old.count_to("s", 2)
+    writer = Writer(Header("archive", {"stream_id": "s", "life_from": 2}), None)
+    await asyncio.to_thread(file.write_bytes, writer.encode(await old.store.streams.read("s")) + writer.end())
+    assert "deleted and began again at version 2" in await new.shoal("import", file, code=3)
 
 
 async def test_a_damaged_file_is_refused_with_what_was_stored(

@@ -129,7 +129,7 @@ class ArchiveDirectory:
         first = events[0].version
         name = f"{first:012d}-{last:012d}-{life_from}-{self._writer}-{next(self._numbers)}.jsonl.lz4"
         file = ArchiveFile(first, last, life_from, self._writer, folder / name)
-        origin = {"store": store, "history": history, "stream_id": stream_id}
+        origin = {"store": store, "history": history, "stream_id": stream_id, "life_from": life_from}
         writer = Writer(Header("archive", origin), "lz4")
         self._store(file, stream_id, writer.encode(events) + writer.end())
         for directory in (folder, stream, stream.parent, self.path):

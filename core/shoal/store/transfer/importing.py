@@ -73,11 +73,16 @@ class Import:
         self._reuse_ids = reuse_ids
         self._skip_known = True
         self._beginning: Beginning | None = None
+        self._life_from: dict[str, int] = {}
+        """The version at which each archived stream began again after a deletion."""
         self._batch: dict[str, list[Event]] = {}
         self._lines: dict[tuple[str, int], int] = {}
 
     async def run(self, reader: Reader, progress: Callable[[], object] = lambda: None) -> None:
         """Import one file, and call `progress` after each batch. Raises DamagedFile and the errors of an append."""
+        match reader.header.origin:
+            case {"stream_id": str(stream_id), "life_from": int(life_from)}:
+                self._life_from[stream_id] = life_from
         batches = _batches(reader)
         while lines := await asyncio.to_thread(lambda: next(batches, None)):
             self._lines = {(item.stream_id, item.version): number for number, item in lines}
@@ -123,6 +128,7 @@ class Import:
     async def _begin(self, beginning: Beginning, first: Event) -> None:
         """Decide whether the stream in the store can continue with `first`, and whether it needs the snapshot."""
         stream_id, snapshot = beginning.stream_id, beginning.snapshot
+        life_from = self._life_from.get(stream_id, 0)
         try:
             page = await self._store.streams.read_page(stream_id, None, 1)
         except StreamNotFound:
@@ -132,14 +138,15 @@ class Import:
             return
         known = page and await self._find(stream_id, first.event_id)
         if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
-            reason = _why_uncovered(beginning)
+            reason = _why_uncovered(beginning) if first.version != life_from else None
         elif known:
             reason = None  # the store has the earlier events, or its own snapshot of them
             if known.version != first.version:
                 return
         else:
             last = await self._store.streams.read_page(stream_id, page.version, 1)
-            reason = _why_not_continued(last.events[-1], first)
+            held = page.version + 1 - page.events[0].version if page.begins_at is None else None
+            reason = _why_not_continued(last.events[-1], first, held, life_from)
         if reason is None and snapshot is not None:
             self.awaiting_snapshot[stream_id] = snapshot
         elif reason is not None and self._require_snapshot:
@@ -298,17 +305,24 @@ def _why_uncovered(beginning: Beginning) -> str | None:
     """Return why no usable snapshot replaces the events before `beginning`, or None if nothing is lacking."""
     snapshot, lacking = beginning.snapshot, f"the file lacks its events before version {beginning.version}"
     if snapshot is None:
-        return f"{lacking} and has no snapshot of them" if beginning.version else None
+        return f"{lacking} and has no snapshot of them"
     if snapshot.version < beginning.version and not isinstance(snapshot.data, Mapping):
         return f"{lacking}, and their snapshot is not an object that the next event can be folded into"
     return None
 
 
-def _why_not_continued(last: Event, first: Event) -> str | None:
-    """Return why the file's `first` event cannot be the one after the store's `last`, or None if it can."""
+def _why_not_continued(last: Event, first: Event, held: int | None, life_from: int) -> str | None:
+    """Return why the file's `first` event cannot be the one after the store's `last`, or None if it can.
+
+    `held` counts the store's events, unless some were removed. `life_from` is the stream's first version in the source.
+    After a deletion on either side, the versions differ but the counts agree.
+    """
     begins = f"the file has it from version {first.version}"
-    if last.version != first.version - 1:
-        return f"{begins}, but in the store it ends at {last.version}"
+    if held != first.version - life_from:
+        if life_from and held is not None:
+            return f"{begins}. It was deleted and began again at version {life_from}, but the store has {held:,} events"
+        if last.version != first.version - 1:
+            return f"{begins}, but in the store it ends at {last.version}"
     # The file does not identify the event before `first`. Only timestamps can show that `last` is not that event.
     if last.clock_us > max(first.epoch_us, first.clock_us):
         return f"{begins}, but the store has other, newer events before that version"
