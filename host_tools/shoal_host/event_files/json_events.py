@@ -125,7 +125,8 @@ def _printed_events(document: bytes, number: int, warn: Callable[[str], None]) -
     if all(newer > older for newer, older in pairwise(positions)):
         numbered.reverse()
     for index, raw in numbered:
-        yield Record(number, whole_event(bytes(raw), f"event {index} in line {number}"))
+        event = whole_event(bytes(raw), f"event {index} in line {number}")
+        yield Record(number, event, has_next=index != numbered[-1][0])
 
 
 def event_of(common: NewEvent) -> MakeEvent:

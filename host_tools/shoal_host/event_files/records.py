@@ -26,6 +26,7 @@ class Record(NamedTuple):
     event: NewEvent
     is_units: bool = False
     misread: NewEvent | None = None
+    has_next: bool = False  # the next event has already been read, with the same line
 
 
 class Report:

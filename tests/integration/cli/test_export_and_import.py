@@ -403,3 +403,9 @@ async def test_a_failure_midway_breaks_off_the_response(
     await old.count_to("s", 1)
     with pytest.raises(ClientPayloadError):
         await shared_node.call("GET", f"/v1/stores/{old.store.name}/export")
+
+
+async def test_a_printed_page_is_appended_in_batches(old: Board, new: Board, file: Path) -> None:
+    await old.count_to("s", 3)
+    file.write_text(await old.shoal("read", "s", "--json"))
+    assert json.loads(await new.shoal("append", "s", "-", "--file", file, "--json"))["first_version"] == 0

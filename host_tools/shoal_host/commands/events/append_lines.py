@@ -40,7 +40,7 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
             continue
         batch.append(record)
         held += len(record.event.data)
-        if len(batch) >= size or held >= _BATCH_BYTES or not has_more():
+        if len(batch) >= size or held >= _BATCH_BYTES or not (record.has_next or has_more()):
             yield batch
             batch, held = [], 0
     if batch:
