@@ -152,7 +152,18 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
             "separator in quotes"
         )
     units = _unit_rows(header, form)
-    return Layout(header.at, header.separator, header.below[:units], next(iter(header.below[units:]), []))
+    first_row = next(iter(header.below[units:]), [])
+    if header.has_values and not form.literal_names and _kinds(header.names) == _kinds(first_row):
+        lines.warn(
+            f"line {lines.number + header.at + 1} looks like a row of data, but gives the columns their names and is "
+            "not stored: if the table has no column names, add them and import it into another stream"
+        )
+    return Layout(header.at, header.separator, header.below[:units], first_row)
+
+
+def _kinds(row: list[str]) -> list[tuple[bool, bool]]:
+    """Return for each cell whether it is a value, and whether it is a time."""
+    return [(bool(_VALUE.match(cell)), bool(_TIME.match(cell))) for cell in row]
 
 
 def _without_header(sample: list[str], form: TableOptions) -> Layout:

@@ -424,3 +424,20 @@ def test_a_table_of_words_and_numbers_is_read_whole_or_refused() -> None:
             ), rows
             whole += 1
     assert whole > 300
+
+
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [
+        (FIRST + SECOND, True),
+        ("shed,21.5\nshed,22\n", True),
+        ("1\n2\n", True),
+        (CLEAN, False),
+        ("time,1,2\n2026-01-10T10:00:00Z,4,5\n", False),
+        ("room,state\nshed,open\n", False),
+    ],
+)
+def test_a_row_of_data_does_not_become_the_column_names_in_silence(
+    send: Importer, text: str, *, warns: bool
+) -> None:
+    assert ("line 1 looks like a row of data" in send(text)) == warns
