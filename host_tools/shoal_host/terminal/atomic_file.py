@@ -20,10 +20,15 @@ from shoal_host.terminal.output import note
 def new_file(path: Path) -> Iterator[BinaryIO]:
     """Write a temporary file, and rename it to `path` if the block succeeds. Otherwise remove it.
 
-    Raises Failure if `path` exists or cannot be written, and OSError if the temporary file cannot be created.
+    Raises Failure if `path` exists or cannot be written.
     """
     _refuse_existing(path)
-    descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".part", dir=path.parent)
+    try:
+        descriptor, name = tempfile.mkstemp(prefix=f"{path.name}.", suffix=".part", dir=path.parent)
+    except FileNotFoundError as error:
+        raise Failure(f"the directory {path.parent} does not exist: create it, or mount its disk") from error
+    except OSError as error:
+        raise unwritable(path, error) from error
     part = Path(name)
     try:
         with os.fdopen(descriptor, "w+b") as file:

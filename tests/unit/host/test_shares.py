@@ -65,3 +65,8 @@ def test_a_file_that_cannot_be_made_private_is_reported(tmp_path: Path, monkeypa
     monkeypatch.setattr(Path, "chmod", refuse)
     make_private(tmp_path, 0o700)
     assert "does not restrict who can read it" in capsys.readouterr().err
+
+
+def test_a_missing_directory_is_named_instead_of_the_temporary_file(tmp_path: Path) -> None:
+    with pytest.raises(Failure, match="usb does not exist"), new_file(tmp_path / "usb" / "monday"):
+        pass
