@@ -105,7 +105,7 @@ class Backups:
         if before.history != history:
             raise InvalidRequest(
                 f"{before.base_name} is a backup of another node or cluster, or this node has since been restored "
-                "or recovered: make a full backup, without --since",
+                "or recovered: make a full backup, without --after",
                 pointer="since",
             )
         return BackupHead(shoal.__version__, made_us, history, before.base, before.base_name)
@@ -129,7 +129,7 @@ def _require_continued(manifest: Manifest, before: Since) -> None:
         if store.after != had.get(store.key, 0):
             raise InvalidRequest(
                 f"the events of store {store.name} do not match those in {before.base_name}: make a full backup, "
-                "without --since",
+                "without --after",
                 pointer="since",
             )
 

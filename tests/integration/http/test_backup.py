@@ -148,7 +148,7 @@ class TestSince:
         for config in (small(tmp_path / "b"), await restored([whole], tmp_path / "new")):
             async with opened(config) as node:
                 with pytest.raises(
-                    InvalidRequest, match=r"whole is a backup of another node .* without --since"
+                    InvalidRequest, match=r"whole is a backup of another node .* without --after"
                 ):
                     await back_up(node, tmp_path / "increment", whole)
 
