@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 from shoal.errors import ConfigError
 from shoal.security.key_watch import KeyWatch, file_signature
@@ -16,7 +17,7 @@ def load_certificate(certificate: Path, key: Path) -> ssl.SSLContext:
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
-        context.load_cert_chain(certificate, key)
+        context.load_cert_chain(certificate, key, password=partial(_refuse_passphrase, key))
     except (OSError, ssl.SSLError) as error:
         advice = (
             f"{certificate} and {key} must be a PEM certificate and its key, with Unix or Windows line ends"
@@ -25,6 +26,14 @@ def load_certificate(certificate: Path, key: Path) -> ssl.SSLContext:
             "http.tls_cert", f"{advice}: {_encoding_error(certificate, key) or error}"
         ) from error
     return context
+
+
+def _refuse_passphrase(key: Path) -> NoReturn:
+    """Raise ConfigError. Without this callback, OpenSSL would wait for a passphrase on the terminal."""
+    raise ConfigError(
+        "http.tls_key",
+        f"{key} has a passphrase: write a key without one with `openssl pkey -in {key} -out FILE`",
+    )
 
 
 def _encoding_error(*files: Path) -> str:

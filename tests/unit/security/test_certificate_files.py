@@ -6,6 +6,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    PrivateFormat,
+    load_pem_private_key,
+)
 
 from shoal.client.http_request import trusting
 from shoal.errors import ConfigError
@@ -53,3 +59,11 @@ def test_a_served_certificate_may_come_from_windows(authority: Path, tmp_path: P
     load_certificate(*saved(authority, tmp_path, lambda text: f"\ufeff{text}".replace("\n", "\r\n").encode()))
     with pytest.raises(ConfigError, match="with Unix or Windows line ends"):
         load_certificate(*saved(authority, tmp_path, lambda text: text.replace("\n", "\r").encode()))
+
+
+def test_a_key_with_a_passphrase_is_refused_without_a_prompt(authority: Path, tmp_path: Path) -> None:
+    certificate, key = saved(authority, tmp_path, str.encode)
+    plain = load_pem_private_key(key.read_bytes(), None)
+    key.write_bytes(plain.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"tide")))
+    with pytest.raises(ConfigError, match=r"http\.tls_key.*has a passphrase.*openssl pkey"):
+        load_certificate(certificate, key)
