@@ -169,11 +169,12 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
 
     If the member is the leader, it transfers the leadership first.
 
-    The removed node keeps its data and accepts no more requests. To add it again, move its data directory aside,
-    start it and add it.
+    Stop the removed node. It keeps its data and serves local reads of it, also for tokens that are revoked later. To
+    add it again, move its data directory aside, start it and add it.
     """
     view = _change(target, "leave", {"node_id": node}, lambda view: node not in _names(view))
     print_result(view, f"{node} is no longer a member", as_json=as_json)
+    note(f"stop {node} if it still runs: it serves local reads, also for tokens that you revoke from now on")
 
 
 @cluster.command(epilog=examples("shoal cluster promote board-4"))
