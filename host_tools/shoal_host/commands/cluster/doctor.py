@@ -117,7 +117,8 @@ def _settings(path: str | None, rows: list[Check]) -> tuple[Config | None, TlsId
         rows.append(Check("configuration", "FAILS", str(error), "correct that key"))
         return None, None
     rows.append(Check("configuration", "ok", f"mode {settings.mode}, data in {settings.data_dir}"))
-    if settings.mode != "cluster" or settings.tls_dir is None:
+    rows += _https(settings)
+    if settings.mode != "cluster":
         return settings, None
     try:
         if {"multicast", "mdns"} & set(settings.discovery.methods):
@@ -126,12 +127,28 @@ def _settings(path: str | None, rows: list[Check]) -> tuple[Config | None, TlsId
     except ConfigError as error:
         rows.append(Check("secret", "FAILS", str(error), "give all nodes of the cluster the same secret"))
     try:
+        if settings.tls_dir is None:
+            raise ConfigError("tls_dir", "set it to the directory of this node's keys")
         identity = load_identity(settings.tls_dir)
     except ConfigError as error:
         rows.append(Check("keys", "FAILS", str(error), "create keys for this node: shoal ca --help"))
         return settings, None
     rows.append(Check("keys", "ok", f"certificate of {identity.node_id} in {identity.cluster_id}"))
     return settings, identity
+
+
+def _https(settings: Config) -> list[Check]:
+    """Load the certificate for HTTPS as a starting node does, if there is one. This call blocks."""
+    from shoal.http.tls import load_certificate
+
+    certificate, key = settings.http.tls_cert, settings.http.tls_key
+    if certificate is None or key is None:
+        return []
+    try:
+        load_certificate(certificate, key)
+    except ConfigError as error:
+        return [Check("HTTPS", "FAILS", str(error), "correct those files, or the paths to them")]
+    return [Check("HTTPS", "ok", f"{certificate} matches its key")]
 
 
 async def _nats(settings: Config) -> list[Check]:
