@@ -10,9 +10,11 @@ from typing import get_args
 
 import click
 
+from shoal.errors import InvalidRequest
+from shoal.security.token_record import load_record
 from shoal.security.tokens import Role, Token, TokenFile, make_token
 from shoal_host.admin.token_progress import other_nodes, shares_tokens, wait_for_all_nodes
-from shoal_host.arguments.options import data_dir_option, examples, json_option
+from shoal_host.arguments.options import NAME, data_dir_option, examples, json_option
 from shoal_host.local.data_dir import has_board, refuse_cluster
 from shoal_host.terminal.exits import UNAVAILABLE
 from shoal_host.terminal.output import local_time, note, print_json, print_result, print_table
@@ -58,6 +60,7 @@ def tokens() -> None:
 @click.option(
     "--stream",
     "streams",
+    type=NAME,
     multiple=True,
     metavar="PATTERN",
     help="Limit the token to matching streams; may be repeated.",
@@ -74,6 +77,7 @@ def create(
     """
     file = _file_in(data_dir)
     text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
+    _require_room(file, token)
     if not file.guards():
         if not has_board(data_dir):
             note(
@@ -100,6 +104,8 @@ def create(
 def list_(data_dir: Path, *, as_json: bool) -> None:
     """List the tokens, without their secrets."""
     found = _file_in(data_dir).tokens()
+    if not found and not has_board(data_dir):
+        note(f"no node has been started on {data_dir}; pass another directory with --data-dir")
     if as_json:
         print_json({"tokens": [_fields(token) for token in found]})
         return
@@ -150,6 +156,20 @@ def revoke(token_id: str, *, patience_s: float, data_dir: Path, as_json: bool) -
 def _file_in(data_dir: Path) -> TokenFile:
     refuse_cluster(data_dir)
     return TokenFile(data_dir)
+
+
+def _require_room(file: TokenFile, token: Token) -> None:
+    """Raise InvalidRequest if the node's cluster cannot store the token, which would hold back all later ones."""
+    from shoal.model.machine.shared_tokens import TOKENS_BYTES_MAX, fitting
+
+    if fitting(file.tokens(), [token]):
+        return
+    record = load_record(file.path.parent)
+    if record is not None and record.shared:
+        raise InvalidRequest(
+            f"the tokens of a cluster may take {TOKENS_BYTES_MAX // 1024} KiB in all: revoke some that are not "
+            "needed, or give this one fewer patterns or a shorter name"
+        )
 
 
 def _how_to_open(file: TokenFile, *, shared: bool) -> str:
