@@ -90,7 +90,6 @@ async def look_up(device: "Device", host: str) -> "Any":
     server = network.ipconfig("dns") if hasattr(network, "ipconfig") else ""
     if "." in server and not await _resolves(host, server):
         return None
-    began_ms = device.clock.now()
     device.sync()
     timer = None
     if _RP2:

@@ -167,7 +167,7 @@ class Supervisor:
         if within_ms < 100:  # a setting of 0 asks for one attempt, however long that takes
             await device.flush()
             return
-        task, connect_s, mark = asyncio.create_task(self._flush_repeatedly()), connection.connect_s, 0
+        task, connect_s, mark = asyncio.create_task(self._deliver()), connection.connect_s, 0
         while not task.done():
             now = device.clock.now()
             if 0 < mark < log.mark:  # a node is taking the backlog
@@ -182,7 +182,7 @@ class Supervisor:
             await asyncio.sleep(0.05)
         connection.connect_s = connect_s
 
-    async def _flush_repeatedly(self) -> None:
+    async def _deliver(self) -> None:
         while not (await self.device.flush() or self.device.retry_s):  # noqa: ASYNC110 - a pause between retries
             await asyncio.sleep(0.5)
 

@@ -51,7 +51,7 @@ async def verify(key: bytes, signature: bytes, message: bytes) -> bool:
     s = _number(signature[32:])
     if len(key) != 32 or len(signature) != 64 or not negated_key or s >= _ORDER:
         return False
-    k = _number(await sha512(signature[:32] + key + message)) % _ORDER
+    k = _number(await sha512(message, signature[:32] + key)) % _ORDER
     base = _decode(_divide(4, 5))
     # The first half of the signature has to be the point s * base - k * key.
     point: tuple[int, ...] = (0, 1, 1, 0)
@@ -85,8 +85,11 @@ def _rotations(value: int, *distances: int) -> int:
     return result
 
 
-async def sha512(message: bytes) -> bytes:
-    """Compute SHA-512 (FIPS 180-4), which MicroPython lacks. May take seconds on a board, so it yields often."""
+async def sha512(message: bytes, prefix: bytes = b"") -> bytes:
+    """Compute SHA-512 (FIPS 180-4) of `prefix + message`, since MicroPython lacks that hash.
+
+    This may take seconds on a board, so it yields often.
+    """
     # The constants are computed because a table would be larger than this code.
     state: list[int] = []
     constants = b""
@@ -96,9 +99,14 @@ async def sha512(message: bytes) -> bytes:
                 state.append(_root_bits(number, 2))
             constants += struct.pack(">Q", _root_bits(number, 3))
             await asyncio.sleep(0)
-    message += b"\x80" + bytes((111 - len(message)) % 128 + 8) + struct.pack(">Q", 8 * len(message))
-    for offset in range(0, len(message), 128):
-        words = list(struct.unpack_from(">16Q", message, offset))
+    size = len(prefix) + len(message)
+    # Pad block by block. A fragmented heap may lack the room for a copy of the whole message.
+    pending = prefix
+    for offset in range(0, size + 17, 128):
+        pending += message[offset : offset + 128]
+        if 0 <= len(message) - offset < 128:
+            pending += b"\x80" + bytes((111 - size) % 128 + 8) + struct.pack(">Q", 8 * size)
+        words, pending = list(struct.unpack_from(">16Q", pending)), pending[128:]
         a, b, c, d, e, f, g, h = state
         for index in range(80):
             constant = struct.unpack_from(">Q", constants, 8 * index)[0]

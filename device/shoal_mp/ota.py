@@ -5,7 +5,7 @@ import os
 import sys
 from hashlib import sha256
 
-from . import ed25519, files, slots
+from . import files, slots
 
 if False:  # for the type checker
     from typing import Any
@@ -61,11 +61,15 @@ def _require(valid: object, name: str) -> None:
 
 async def _manifest(device: "Device", state: "slots.State", version: int) -> "Any":
     """Download and return the manifest. Raises ValueError unless it is authentic and meant for this device."""
-    text = b""
-    while chunk := await device.fetch(version, "", len(text)):
+    # The file begins with the signature. Fetching that separately saves a copy of the manifest.
+    signature, text = (await device.fetch(version, "", 0))[:64], b""
+    while chunk := await device.fetch(version, "", 64 + len(text)):
         text += chunk
-        _require(len(text) <= 64 + MAX_MANIFEST_BYTES, "size")
-    signature, text = text[:64], text[64:]
+        _require(len(text) <= MAX_MANIFEST_BYTES, "size")
+    from . import ed25519
+
+    # Keep only the local reference to this module, because the download needs the heap that it takes.
+    del sys.modules[ed25519.__name__], sys.modules["shoal_mp"].ed25519
     authentic = False
     for key in device.config.get("ota_keys", ()):
         authentic = authentic or await ed25519.verify(bytes.fromhex(key), signature, text)

@@ -51,6 +51,7 @@ def signed(seed):
 async def test_sha512_agrees_with_hashlib(length):
     message = Random(length).randbytes(length)
     assert await ed25519.sha512(message) == hashlib.sha512(message).digest()
+    assert await ed25519.sha512(message[64:], message[:64]) == hashlib.sha512(message).digest()
 
 
 async def test_the_vectors_of_the_rfc_are_accepted():
