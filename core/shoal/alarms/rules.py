@@ -63,7 +63,9 @@ class ValueCondition(_Condition, frozen=True, tag="value"):
             same_number = (
                 not isinstance(value, str) and number is not None and number == number_in(self.equals)
             )
-            return text == self.equals or same_number, text
+            # Python and the line protocol also write a boolean as True or TRUE.
+            wanted = self.equals.lower() if isinstance(value, bool) else self.equals
+            return text == wanted or same_number, text
         if number is None:
             return None
         if self.above is not None and number > self.above:

@@ -223,6 +223,8 @@ async def test_without_a_clock_the_last_event_of_the_store_shows_how_long_a_stre
         ({"equals": "ON"}, "ON", True),
         ({"equals": "ON"}, "on", False),
         ({"equals": "true"}, True, True),
+        ({"equals": "False"}, False, True),
+        ({"equals": "False"}, "false", False),
         ({"equals": "1"}, 1.0, True),
         ({"equals": "7"}, "007", False),
         ({"equals": ""}, "", True),
