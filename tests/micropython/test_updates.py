@@ -59,7 +59,7 @@ import asyncio, gc
 async def main(device):
     await device.flush()
     held = []
-    while gc.mem_free() > 7000:
+    while gc.mem_free() > 5500:
         held.append(bytes(200))
         gc.collect()
     while True:
