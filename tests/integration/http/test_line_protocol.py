@@ -167,6 +167,17 @@ async def test_a_page_of_another_site_cannot_write_to_a_node_without_tokens(serv
     assert await stored(server) == []
 
 
+async def test_seconds_without_their_precision_cause_one_warning(tmp_path, caplog) -> None:
+    async with running_node(tmp_path) as node:
+        assert (await write(node, "m f=1 1797094800", "/write?precision=s")).status == 204
+        assert "1970" not in caplog.text
+        for seconds in (1797094801, 1797094802):
+            assert (await write(node, f"m f=1 {seconds}")).status == 204
+        assert (await write(node, "bad")).status == 400
+    assert caplog.text.count("are dated 1970, such as one of 'm'") == 1
+    assert "refused points" in caplog.text
+
+
 async def test_a_token_is_accepted_in_each_form_only_here_and_is_never_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -20,6 +20,7 @@ from shoal.types import Limits
 Lines = dict[bytes | str, tuple[int, TimedEvent]]
 """The events of one stream by their ids, each with the offset of its line."""
 
+_YEAR_NS: Final = 365 * 86_400 * 10**9
 _SHOWN: Final = 10
 _PART_BYTES: Final = 2 * 1024 * 1024
 _EVENT_OVERHEAD: Final = 64
@@ -59,6 +60,8 @@ class Points:
         self._ids = ids
         self._shown: list[tuple[int, str]] = []
         self._lines = self._forbidden = self._refused = 0
+        self.dated_1970: str | None = None
+        """The stream of a point whose time is in 1970. Such a time usually means a wrong `precision`."""
 
     def parts(self) -> Iterator[dict[str, Lines]]:
         """Yield the valid points by stream id. A part has no more events and bytes than one append takes."""
@@ -95,6 +98,8 @@ class Points:
                 event_id, time_us = self._ids.take(1)[0], None
             else:
                 event_id, time_us = point_id(encoded, time_ns, data), time_ns // 1000
+                if 0 <= time_ns < _YEAR_NS:
+                    self.dated_1970 = stream_id
             event = TimedEvent(
                 event_id, time_ns is not None, event_type, data, None, metadata, None, None, time_us
             )

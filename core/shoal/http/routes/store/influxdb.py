@@ -73,7 +73,7 @@ class InfluxApi:
     def __init__(self, context: Context, now_ms: Callable[[], int]) -> None:
         self._context = context
         self._now_ms = now_ms
-        self._warned_ms = -_WARN_EVERY_MS
+        self._warned_ms: dict[str, int] = {}
 
     async def handle(self, request: web.BaseRequest, path: str, raw_query: str) -> web.Response:
         """Return the response to a request. Raises ShoalError, which `error_response` turns into a response."""
@@ -136,12 +136,23 @@ class InfluxApi:
                 streams, most = [*part.items()], context.limits.writes_per_append
                 for first in range(0, len(streams), most):
                     await self._append(store, dict(streams[first : first + most]), points)
+        if points.dated_1970 is not None:
+            self._warn(
+                "points from %s are dated 1970, such as one of %r (logged once a minute): "
+                "check the sender's clock, and send `precision=s` or `ms` unless its timestamps are nanoseconds",
+                request.remote,
+                points.dated_1970,
+            )
         if (refusal := points.refusal()) is not None:
             # Some clients ignore the response, so the log is the only place where their users can see the loss.
-            if abs(self._now_ms() - self._warned_ms) >= _WARN_EVERY_MS:
-                self._warned_ms = self._now_ms()
-                _log.warning("refused points from %s (logged once a minute): %s", request.remote, refusal)
+            self._warn("refused points from %s (logged once a minute): %s", request.remote, refusal)
             raise refusal
+
+    def _warn(self, message: str, *arguments: object) -> None:
+        """Log a warning, unless the same kind of warning was logged within the last minute."""
+        if abs(self._now_ms() - self._warned_ms.get(message, -_WARN_EVERY_MS)) >= _WARN_EVERY_MS:
+            self._warned_ms[message] = self._now_ms()
+            _log.warning(message, *arguments)
 
     async def _append(self, store: LocalStore, streams: dict[str, Lines], points: Points) -> None:
         """Store the events that are new. If the store refuses the append, repeat it without the events at fault."""
