@@ -7,8 +7,6 @@ import time
 
 import machine
 
-from .transport import query
-
 if False:  # for the type checker: MicroPython has no such module
     from typing import Any
 
@@ -73,9 +71,8 @@ def reset(sleep_s: float) -> None:
 async def look_up(device: "Device", host: str) -> "Any":
     """Return the socket address of `host`, or None.
 
-    A lookup blocks all tasks, for 7 seconds for each silent name server. It is therefore made only if the name server
-    has just resolved the name. After a lookup that was slow anyway, that name is not looked up for ten minutes, and
-    other names not for one minute.
+    A lookup blocks all tasks, for 7 seconds for each silent name server. After a slow lookup, that name is therefore
+    not looked up for ten minutes, and other names not for one minute.
     """
     import network
 
@@ -85,10 +82,6 @@ async def look_up(device: "Device", host: str) -> "Any":
     # Before MicroPython 1.28, a lookup on an RP2 never ends while the link is down.
     unlinked = station and station.active() and not station.isconnected()
     if unlinked or began_ms < max(_paused.get(host, 0), _paused.get("", 0)):
-        return None
-    # MicroPython has `ipconfig` since 1.24. Without it, or with an IPv6 server, only the blocking lookup is possible.
-    server = network.ipconfig("dns") if hasattr(network, "ipconfig") else ""
-    if "." in server and not await _resolves(host, server):
         return None
     device.sync()
     timer = None
@@ -107,21 +100,6 @@ async def look_up(device: "Device", host: str) -> "Any":
             timer.deinit()
         if device.clock.now() - began_ms > 2000:
             _paused[host], _paused[""] = began_ms + 600_000, began_ms + 60_000
-
-
-async def _resolves(host: str, server: str) -> bool:
-    """Return whether a DNS query (RFC 1035) for the address of `host` gets an answer. This does not block."""
-    message = b"sh\1\0\0\1\0\0\0\0\0\0"  # an id, "recursion desired", and one question
-    for label in host.rstrip(".").encode().split(b"."):
-        message += bytes((len(label),)) + label
-    port = 53
-    if host.endswith(".local"):  # lwIP resolves these names by multicast DNS
-        server, port = "224.0.0.251", 5353
-    try:
-        # The response's byte 7 is the number of answers. A forged response could only cause a lookup.
-        return bool(await query(message + b"\0\0\1\0\1", server, port, {}, lambda data, _: any(data[7:8])))
-    except OSError:  # there is no route to the server
-        return False
 
 
 async def keep_connected(device: "Device") -> None:

@@ -6,8 +6,7 @@ import socket
 from binascii import a2b_base64
 from hashlib import sha256
 
-if False:  # for the type checker: MicroPython has no such modules
-    from collections.abc import Callable
+if False:  # for the type checker: MicroPython has no such module
     from typing import Any
 
 
@@ -150,36 +149,23 @@ async def probe(
     """
     message = b"EVQ1" + os.urandom(8) + name.encode()
     signature = mac(key, message)
-
-    def located(answer: bytes, sender: "Any") -> str:
-        if answer[:4] == b"EVR1" and authentic(key, signature, answer):
-            url = answer[4:-32].decode()
-            if connection.learn(_host(url), sender) or url not in tried:
-                return url
-        return ""
-
-    return await query(message + signature, address, config.get("port", 4593), config, located) or ""
-
-
-async def query(
-    message: bytes, address: str, port: int, config: "dict[str, Any]", parse: "Callable[[bytes, Any], Any]"
-) -> "Any":
-    """Send a datagram, and return the first true result of `parse(response, sender)`, or None after a second."""
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:
         udp.setblocking(False)
         udp.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
         # The source address selects the interface, also for multicast and broadcast.
         udp.bind(socket.getaddrinfo(config.get("interface", "0.0.0.0"), 0)[0][-1])  # noqa: S104 - any interface
-        udp.sendto(message, socket.getaddrinfo(address, port)[0][-1])
+        udp.sendto(message + signature, socket.getaddrinfo(address, config.get("port", 4593))[0][-1])
         for _ in range(50):  # poll, because MicroPython's asyncio does not support UDP
             await asyncio.sleep(0.02)
             try:
-                received = udp.recvfrom(256)
+                answer, sender = udp.recvfrom(256)
             except OSError:  # nothing has arrived
                 continue
-            if result := parse(*received):
-                return result
+            if answer[:4] == b"EVR1" and authentic(key, signature, answer):
+                url = answer[4:-32].decode()
+                if connection.learn(_host(url), sender) or url not in tried:
+                    return url
     finally:
         udp.close()
-    return None
+    return ""

@@ -67,28 +67,10 @@ async def test_a_program_that_joins_by_itself_is_not_stopped_by_a_lookup_without
     assert (result.how, result.lookups) == ("running", [])
 
 
-@pytest.mark.parametrize(("chip", "host"), [("RP2040", "barn-1"), ("ESP32", "barn-1.local")])
-async def test_silent_name_servers_delay_no_reading(tmp_path, chip, host):
-    install(tmp_path, STEADY, urls=[f"http://{host}"])
-    result = await run(tmp_path, chip, 30, lookup_ms=14_000)
-    assert (reading_times(result), result.lookups) == (list(range(0, 30_001, 5000)), [])
-    assert set(result.queries) == {host}
-
-
-@pytest.mark.parametrize(
-    ("host", "surroundings"),
-    [("barn-1.local", {}), ("barn-1", {"name_server": "fe80::1"}), ("barn-1", {"before_ipconfig": True})],
-)
-async def test_a_name_is_resolved_without_an_ipv4_name_server(tmp_path, node, host, surroundings):
-    install(tmp_path, SLEEPER, urls=[node.url.replace("127.0.0.1", host)])
-    await run(tmp_path, "RP2040", names={host: "127.0.0.1"}, **surroundings)
-    assert node.data("measured") == [1]
-
-
 @pytest.mark.parametrize("chip", ["RP2040", "ESP32"])
-async def test_on_old_firmware_silent_name_servers_trip_no_watchdog_and_are_rarely_asked(tmp_path, chip):
+async def test_silent_name_servers_trip_no_watchdog_and_are_rarely_asked(tmp_path, chip):
     install(tmp_path, STEADY, urls=["http://barn-1"])
-    result = await run(tmp_path, chip, 120, lookup_ms=14_000, before_ipconfig=True)
+    result = await run(tmp_path, chip, 120, lookup_ms=14_000)
     times = reading_times(result)
     assert (result.how, result.armed, len(result.lookups), times[0]) == ("running", True, 1, 0)
     assert sum(later - earlier > 5000 for earlier, later in pairwise(times)) == 1
@@ -97,14 +79,14 @@ async def test_on_old_firmware_silent_name_servers_trip_no_watchdog_and_are_rare
 
 async def test_a_sleeping_device_waits_for_one_slow_lookup_at_most(tmp_path):
     install(tmp_path, SLEEPER, urls=["http://barn-1", "http://barn-2", "http://barn-3"])
-    result = await run(tmp_path, "RP2040", 1000, lookup_ms=14_000, before_ipconfig=True)
+    result = await run(tmp_path, "RP2040", 1000, lookup_ms=14_000)
     assert (result.asleep_ms, len(result.lookups)) == (600_000, 1)
     assert result.awake_ms < 18_000
 
 
 async def test_the_watchdog_ends_a_lookup_that_never_returns(tmp_path):
     install(tmp_path, STEADY, urls=["http://barn-1"])
-    assert (await run(tmp_path, "RP2040", lookup_ms=10**9, before_ipconfig=True)).how == "watchdog"
+    assert (await run(tmp_path, "RP2040", lookup_ms=10**9)).how == "watchdog"
 
 
 async def test_a_sleeping_device_follows_a_name_to_its_new_address(tmp_path, node):
@@ -156,9 +138,8 @@ async def test_discovery_supplies_the_address_of_a_name_that_no_server_knows(tmp
 
 @pytest.mark.parametrize(("nodes", "send_within_s"), [(3, 15), (3, 3), (1, 15)])
 async def test_silent_nodes_keep_a_device_awake_no_longer_than_its_setting(tmp_path, nodes, send_within_s):
-    urls = [*SWITCHED_OFF[:nodes], "http://barn-1"]
-    install(tmp_path, SLEEPER, urls=urls, discovery={}, boot={"send_within_s": send_within_s})
-    result = await run(tmp_path, "ESP32", lookup_ms=14_000)
+    install(tmp_path, SLEEPER, urls=SWITCHED_OFF[:nodes], discovery={}, boot={"send_within_s": send_within_s})
+    result = await run(tmp_path, "ESP32")
     assert result.asleep_ms == 600_000
     assert result.awake_ms < 1000 * send_within_s + 500
     assert "cannot deliver" in result.printed

@@ -17,8 +17,7 @@ RP2 = given["chip"] != "ESP32"
 CONTROL = 0x400D8000 if given["chip"] == "RP2350" else 0x40058000
 SCRATCH = CONTROL + 0x1C
 LOOPBACK = "127.0.0.1"
-NAME_SERVER, MDNS = "192.0.2.53", "224.0.0.251"
-seen = {"lookups": [], "queries": [], "joins": []}
+seen = {"lookups": [], "joins": []}
 
 
 class Overlay:
@@ -215,9 +214,6 @@ class Network:
         self.WLAN, self.STA_IF, self.code = WLAN, 0, "XX"
         self.STAT_IDLE, self.STAT_CONNECTING, self.STAT_GOT_IP = (0, 1, 3) if RP2 else (1000, 1001, 1010)
         self.STAT_NO_AP_FOUND, self.STAT_WRONG_PASSWORD = (-2, -3) if RP2 else (201, 202)
-        if not given.get("before_ipconfig"):
-            # extmod/network_lwip.c and ports/esp32/network_common.c: "dns" gives lwIP's first name server.
-            self.ipconfig = {"dns": given.get("name_server", NAME_SERVER)}.__getitem__
 
     def country(self, code):
         """extmod/network_cyw43.c passes the country to the radio when it is switched on."""
@@ -239,28 +235,8 @@ def getaddrinfo(host, port, *more):
         host = given["names"][host]
     if host in (LOOPBACK, "0.0.0.0") and (WLAN().isconnected() or not port):
         return socket.getaddrinfo(LOOPBACK, port, *more)
-    return [(None, None, None, "", remote_address(host, port))]
-
-
-def remote_address(host, port):
-    return port.to_bytes(4, "big") + bytes(map(int, host.split(".")))
-
-
-def dns_response(query, address):
-    """Return the header with which a name server (RFC 1035) or a host (RFC 6762) responds to a query, or None."""
-    assert query[2:12] == b"\1\0\0\1" + bytes(6)
-    labels, rest = [], query[12:]
-    while rest[0]:
-        labels.append(rest[1 : 1 + rest[0]].decode())
-        rest = rest[1 + rest[0] :]
-    assert rest == b"\0\0\1\0\1"
-    host = ".".join(labels)
-    seen["queries"].append(host)
-    multicast = address == remote_address(MDNS, 5353)
-    known = host in given.get("names", {}) and host.endswith(".local") == multicast
-    if given.get("lookup_ms") or (multicast and not known):
-        return None
-    return query[:2] + (b"\x81\x80\0\1\0\1" if known else b"\x81\x83\0\1\0\0") + bytes(4)
+    address = bytes(4) + bytes(map(int, host.split(".")))
+    return [(None, None, None, "", address)]
 
 
 class Unreachable:
@@ -274,22 +250,16 @@ class Unreachable:
 
 
 class Datagrams(Overlay):
-    """A UDP socket that gives a real node the time to respond. Name servers are simulated."""
+    """A UDP socket that gives a real node the time to respond."""
 
     expecting = False
-    response = None
 
     def sendto(self, data, address):
         self.expecting = len(address) > 8
         if self.expecting:
             self._real.sendto(data, address)
-        elif address in (remote_address(NAME_SERVER, 53), remote_address(MDNS, 5353)):
-            self.response = dns_response(data, address)
 
     def recvfrom(self, size):
-        response, self.response = self.response, None
-        if response:
-            return response, None
         self._real.settimeout(10 if self.expecting else 0)
         self.expecting = False
         return self._real.recvfrom(size)
