@@ -327,11 +327,27 @@ class PullingConsumer(Consumer):
             await self.flush()
         except LeaseExpired as error:
             expired = error
-        await self._retrying(
-            partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
-        )
+        # Chosen before the call, because another task may fetch the redelivered events before the response arrives.
+        held = self._held_back_by(event) if self._options.ordered and action != "skip" else set()
+        try:
+            await self._retrying(
+                partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
+            )
+        except LeaseExpired as error:
+            expired = error
+        if held:
+            self._buffer = deque(each for each in self._buffer if each.lease not in held)
+            self._last_lease = self._buffer[-1].lease if self._buffer else ""
         if expired is not None:
             raise expired
+
+    def _held_back_by(self, failed: Delivered) -> set[str]:
+        """Return the leases of the buffered events that follow `failed` in its stream. The store takes them back."""
+        return {
+            event.lease
+            for event in self._buffer
+            if event.stream_id == failed.stream_id and event.position > failed.position
+        }
 
     async def extend(self, event: Delivered) -> None:
         self._check_not_left()

@@ -1,0 +1,30 @@
+"""A consumer's loop on a real store: order after a failure, slow handlers, resets, and unusable handlers."""
+
+from __future__ import annotations
+
+import pytest
+
+import shoal
+from tests.support.fixtures.consumers import append, checkpoint
+
+
+@pytest.fixture
+async def store(tmp_path):
+    async with shoal.open(data_dir=tmp_path) as opened:
+        yield opened
+
+
+@pytest.mark.parametrize(
+    ("ordered", "action", "expected"),
+    [(True, "retry", [3, 1, 2]), (True, "park", [3]), (True, "skip", [2, 3]), (False, "retry", [2, 3, 1])],
+)
+async def test_a_failed_event_holds_back_the_fetched_events_of_its_stream(store, ordered, action, expected):
+    await append(store, 1, 2)
+    await append(store, 3, stream_id="other")
+    async with store.subscriptions.subscribe("all", None, "sub", ordered=ordered) as consumer:
+        await consumer.nack(await anext(consumer), action, delay_ms=0)
+        for position in expected:
+            event = await anext(consumer)
+            assert event.position == position
+            await consumer.ack(event)
+    assert await checkpoint(store) == 3
