@@ -28,3 +28,11 @@ async def test_a_failed_event_holds_back_the_fetched_events_of_its_stream(store,
             assert event.position == position
             await consumer.ack(event)
     assert await checkpoint(store) == 3
+
+
+async def test_extending_a_lease_sends_the_acks_of_earlier_events(store):
+    await append(store, 1, 2, 3)
+    async with store.subscriptions.subscribe("all", None, "sub") as consumer:
+        await consumer.ack(await anext(consumer))
+        await consumer.extend(await anext(consumer))
+        assert await checkpoint(store) == 1

@@ -102,13 +102,17 @@ class Acks:
         """Whether to send the waiting acks now, because the first has waited long enough."""
         return now_ms - self._idle_ms >= ACK_AFTER_MS and bool(self._waiting)
 
-    async def flush(self) -> None:
-        """Send all waiting acks, and then raise LeaseExpired if any of them came too late."""
+    async def send_waiting(self) -> None:
+        """Send all waiting acks. The next `flush` reports those that came too late."""
         async with self._sending:
             while leases := list(self._waiting):
                 await self._send(leases)
             self.idle()
-            dead, self._expired = self._expired, []
+
+    async def flush(self) -> None:
+        """Send all waiting acks, and then raise LeaseExpired if any of them came too late."""
+        await self.send_waiting()
+        dead, self._expired = self._expired, []
         if dead:
             raise LeaseExpired(
                 f"{len(dead)} events were acked after their leases expired, and will be delivered again",
@@ -373,6 +377,10 @@ class PullingConsumer(Consumer):
             else:
                 break
         self._sizer.renewed(self._now_ms())
+        # The leases of events whose acks still wait would expire during the long work. If sending fails, the acks stay
+        # queued, and the next flush sends them or raises the error.
+        with suppress(ShoalError):
+            await self._acks.send_waiting()
         return lost
 
     async def flush(self) -> None:
