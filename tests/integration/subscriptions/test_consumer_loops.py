@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 import shoal
-from tests.support.fixtures.consumers import append, checkpoint
+from shoal.errors import LeaseExpired, NotFound
+from tests.support.fixtures.consumers import append, checkpoint, leases, positions, pull
 
 
 @pytest.fixture
@@ -36,3 +39,24 @@ async def test_extending_a_lease_sends_the_acks_of_earlier_events(store):
         await consumer.ack(await anext(consumer))
         await consumer.extend(await anext(consumer))
         assert await checkpoint(store) == 1
+
+
+@pytest.mark.parametrize(("change", "error"), [("reset", LeaseExpired), ("delete", NotFound)])
+@pytest.mark.parametrize("call", ["ack_leases", "nack"])
+async def test_an_ack_that_a_reset_overtakes_has_only_lost_its_lease(store, monkeypatch, call, change, error):
+    subscriptions = store.subscriptions
+    await append(store, 1)
+    await subscriptions.create("all", None, "sub")
+    events = await pull(store, 1)
+    submit, settling = subscriptions._submit, []
+
+    async def submit_before_the_ack(command):
+        settling.append(asyncio.create_task(getattr(subscriptions, call)("sub", leases(events))))
+        return await submit(command)
+
+    monkeypatch.setattr(subscriptions, "_submit", submit_before_the_ack)
+    await (subscriptions.reset("sub", 0) if change == "reset" else subscriptions.unsubscribe("sub"))
+    with pytest.raises(error):
+        await settling[0]
+    if change == "reset":
+        assert positions(await pull(store, 1)) == [1]

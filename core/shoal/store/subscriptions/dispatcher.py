@@ -32,6 +32,7 @@ REPLAY_ROWS = 1_000
 CHECKPOINT_LAG_POSITIONS = 100_000
 """Save the checkpoint when it lags by this many positions, so that a restart need not scan them again."""
 
+_RESET = "the subscription was reset meanwhile, which ended all its leases"
 _log = logging.getLogger(__name__)
 
 
@@ -283,7 +284,7 @@ class Dispatcher:
                 delivery.release([item for item in items if item.position not in rows])
                 self._wake()
             if delivery.must_record(items):
-                await asyncio.shield(self._replicate_soon())
+                await self._store_changes()
             if delivery is self.delivery:
                 batch = [
                     Delivered.of_row(
@@ -475,7 +476,12 @@ class Dispatcher:
         positions = [lease.position for lease in leases if not delivery.is_settled(lease.position)]
         if positions and leadership.has_others and leadership.feature_level >= EXTENSIONS_SHARED:
             command = ExtendLeases(context.name, self._name, delivery.life, positions)
-            await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(positions))
+            try:
+                await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(positions))
+            except NotFound:
+                if not self._was_reset(delivery):
+                    raise
+                raise LeaseExpired(_RESET) from None
         return checkpoint
 
     def release(self, leases: Sequence[Lease]) -> None:
@@ -544,7 +550,23 @@ class Dispatcher:
         if self._is_lazy:
             self._replicate_later()
             return delivery.checkpoint
-        return await asyncio.shield(self._replicate_soon())
+        if (checkpoint := await self._store_changes()) is None:
+            raise LeaseExpired(_RESET)
+        return checkpoint
+
+    async def _store_changes(self) -> int | None:
+        """Replicate the changes and return the checkpoint, or None if a reset of the subscription discarded them."""
+        delivery = self.delivery
+        try:
+            return await asyncio.shield(self._replicate_soon())
+        except NotFound:
+            if not self._was_reset(delivery):
+                raise
+            return None
+
+    def _was_reset(self, delivery: Delivery) -> bool:
+        """Return whether a reset has replaced `delivery`, and the subscription still exists."""
+        return delivery is not self.delivery and self._end_error is None
 
     # -- replicating --------------------------------------------------------------------------------
 
