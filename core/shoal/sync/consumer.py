@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from inspect import iscoroutinefunction
+from inspect import iscoroutine, iscoroutinefunction
 from queue import SimpleQueue
 from typing import Any, NamedTuple, Self
 
 from shoal.store import api
 from shoal.sync.loop import LoopCall, LoopThread
 from shoal.types import Delivered, NackAction
+
+_NOT_PLAIN = "shoal.sync needs a plain function as handler; for `async def`, use shoal.open or shoal.connect"
 
 
 class _Job(NamedTuple):
@@ -21,15 +23,18 @@ class _Job(NamedTuple):
     event: Delivered
     failure: Future[Exception | None]
 
-    def run(self, handler: Callable[[Delivered], None]) -> None:
+    def run(self, handler: Callable[[Delivered], object]) -> None:
         """Call the handler, unless the result is no longer needed."""
         if not self.failure.set_running_or_notify_cancel():
             return
         try:
-            handler(self.event)
+            result = handler(self.event)
         except Exception as error:  # noqa: BLE001 - any error means that the event has failed
             self.failure.set_result(error)
         else:
+            if iscoroutine(result):  # Nothing would run it, so the event must not be acknowledged.
+                result.close()
+                raise TypeError(_NOT_PLAIN)
             self.failure.set_result(None)
 
 
@@ -77,9 +82,9 @@ class Consumer(Iterator[Delivered]):
         `async def` function.
         """
         if iscoroutinefunction(handler) or iscoroutinefunction(getattr(handler, "__call__", None)):  # noqa: B004 - this inspects `__call__`, and is not a test for callables
-            raise TypeError(
-                "shoal.sync needs a plain function as handler; for `async def`, use shoal.open or shoal.connect"
-            )
+            raise TypeError(_NOT_PLAIN)
+        if not callable(handler):
+            raise TypeError(f"the handler must be a plain function, not {type(handler).__name__}")
         jobs: SimpleQueue[_Job | None] = SimpleQueue()
 
         async def enqueue(event: Delivered) -> None:

@@ -7,7 +7,9 @@ import asyncio
 import pytest
 
 import shoal
+from shoal import sync
 from shoal.errors import LeaseExpired, NotFound
+from shoal.types import NO_STREAM, NewEvent
 from tests.support.fixtures.consumers import append, checkpoint, leases, positions, pull
 
 
@@ -60,3 +62,29 @@ async def test_an_ack_that_a_reset_overtakes_has_only_lost_its_lease(store, monk
         await settling[0]
     if change == "reset":
         assert positions(await pull(store, 1)) == [1]
+
+
+@pytest.mark.parametrize(("handler", "max_work_ms"), [(None, 1), (asyncio.sleep, None), (asyncio.sleep, "5")])
+async def test_run_refuses_wrong_arguments_before_it_takes_an_event(store, handler, max_work_ms):
+    await append(store, 1)
+    async with store.subscriptions.subscribe("all", None, "sub") as consumer:
+        with pytest.raises(TypeError, match="must be a"):
+            await asyncio.wait_for(consumer.run(handler, max_work_ms=max_work_ms), 2)
+    assert (await store.subscriptions.stats("sub")).delivered == 0
+
+
+def test_a_blocking_handler_that_returns_a_coroutine_acknowledges_nothing(tmp_path):
+    def handler(event):
+        if event.version:
+            pytest.fail("the first event was taken as handled")
+        return asyncio.sleep(0)
+
+    with sync.open(data_dir=tmp_path) as store:
+        store.streams.append("s", NO_STREAM, [NewEvent("e", 1), NewEvent("e", 2)])
+        for wrong in (handler, None):
+            with (
+                pytest.raises(TypeError, match="plain function"),
+                store.subscriptions.subscribe("all", None, "sub") as consumer,
+            ):
+                consumer.run(wrong)
+        assert store.subscriptions.get("sub").checkpoint == 0

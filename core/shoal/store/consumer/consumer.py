@@ -396,6 +396,10 @@ class PullingConsumer(Consumer):
     # -- a pool of workers -----------------------------------------------------------------------
 
     async def run(self, handler: Handler, *, max_work_ms: int = MAX_WORK_MS) -> None:
+        if not callable(handler):
+            raise TypeError(f"the handler must be an `async def` function, not {type(handler).__name__}")
+        if not isinstance(max_work_ms, int | float):
+            raise TypeError(f"max_work_ms must be a number, not {type(max_work_ms).__name__}")
         # Fetch a batch only after the previous one is done, so that no leased batch waits behind a slow handler.
         self._begin_iterating()
         try:
