@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import suppress
 
 import click
 
@@ -80,11 +81,19 @@ async def _latest(
 ) -> tuple[list[Event], int]:
     """Return the newest `last` events, oldest first, and the position after which to follow new events."""
     page = await store.streams.read_events(selection, None, max(1, last), "backward")
+    head = page.head
+    # A page is limited in bytes too, so it may have fewer events than requested.
     if stream_id is None:
-        return page.events[:last][::-1], page.head
-    try:
-        latest = await store.streams.read_page(stream_id, None, max(1, last), "backward")
-    except StreamNotFound:
-        return [], page.head
-    events = [event for event in latest.events[:last][::-1] if event.position <= page.head]
-    return events, page.head
+        events = page.events
+        while len(events) < last and page.next > 1:
+            page = await store.streams.read_events(selection, page.next, last - len(events), "backward")
+            events += page.events
+        return events[:last][::-1], head
+    events, start = [], None
+    with suppress(StreamNotFound):
+        while len(events) < max(1, last):
+            latest = await store.streams.read_page(stream_id, start, max(1, last) - len(events), "backward")
+            events += latest.events
+            if (start := latest.next) is None:
+                break
+    return [event for event in events[:last][::-1] if event.position <= head], head

@@ -1,0 +1,30 @@
+"""`shoal tail` begins with as many past events as were asked for."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from shoal.testing.memory_store import MemoryStreams
+from tests.support.fixtures.cli import Shell
+
+
+@pytest.mark.parametrize("stream", [(), ("s",)])
+@pytest.mark.parametrize(("last", "first"), [(5, 3), (100, 1)])
+def test_the_last_events_may_fill_several_pages(monkeypatch, stream, last, first):
+    shoal = Shell()
+    shoal("append", "s", "t", "-", stdin="{}\n" * 7)
+
+    def shorten(method: str) -> None:
+        read = getattr(MemoryStreams, method)
+
+        async def short_page(self, what, start, count, *rest, **options):
+            return await read(self, what, start, min(count, 2), *rest, **options)
+
+        monkeypatch.setattr(MemoryStreams, method, short_page)
+
+    shorten("read_events")
+    shorten("read_page")
+    shown = shoal("tail", *stream, "--last", str(last), "--count", "2", "--json").stdout
+    assert [json.loads(line)["position"] for line in shown.splitlines()] == [first, first + 1]
