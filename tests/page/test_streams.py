@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import csv
+import re
 
 import pytest
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
-from tests.support.fixtures.page import check_view, follow, press
+from tests.support.farm import record
+from tests.support.fixtures.page import card, check_view, follow, press
 
 
 @pytest.mark.usefixtures("farm")
@@ -60,3 +62,25 @@ def test_every_field_has_its_own_column_whatever_its_name(page, visit, store) ->
     visit("stream?id=wide")
     expect(page.get_by_text("The table leaves out 3 fields")).to_be_visible()
     check_view(page, "stream-wide")
+
+
+def test_a_stream_whose_latest_values_are_uncertain_is_marked_in_each_view(page, visit, store) -> None:
+    for stream in ("late", "punctual"):
+        record(store, stream, "measured", [(1, {"metres": 4})])
+
+    def respond(route) -> None:
+        found = route.fetch().json()
+        for each in found["streams"]:
+            each["sampled"] = each["stream_id"] == "late"
+        route.fulfill(json=found)
+
+    page.route(re.compile(r"/latest\?"), respond)
+    for view, place in (
+        ("now", card(page, "late")),
+        ("streams", page.get_by_role("row", name=re.compile("^late"))),
+        ("stream?id=late", page.locator("main", has_text="Stream late")),
+    ):
+        visit(view)
+        expect(place).to_contain_text("newer values may exist")
+        expect(page.get_by_text("newer values may exist")).to_have_count(1)
+    page.unroute_all(behavior="wait")

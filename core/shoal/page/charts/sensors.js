@@ -2,6 +2,7 @@
 
 import { keysOf } from "../fields.js";
 import { nodeNowMs } from "../status.js";
+import { warning } from "../widgets.js";
 import { RANGES } from "./ranges.js";
 
 const SHOWN_READINGS = 200;
@@ -15,6 +16,9 @@ const UNITS = new Map(
 
 /** The unit that the name of a field ends with, if any. */
 export const unitOf = (field) => UNITS.get(keysOf(field).at(-1).toLowerCase().split(/[ _]/).at(-1));
+
+export const lateWarning = (stream) =>
+	stream?.sampled && warning("Too many late events to search, so newer values may exist. Check the sensor's clock.");
 
 /** A chart definition for each field of a stream. */
 export function fieldCharts({ stream_id: stream, fields }) {

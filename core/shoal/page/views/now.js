@@ -5,7 +5,7 @@ import { BOARD_PREFIX, boardCharts, findBoard, isAgentStream, isReading } from "
 import { Chart, keepLive } from "../charts/chart.js";
 import { dashboard } from "../charts/dashboard.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import { fieldCharts, fittingRange } from "../charts/sensors.js";
+import { fieldCharts, fittingRange, lateWarning } from "../charts/sensors.js";
 import { h, patch } from "../dom.js";
 import { number } from "../format.js";
 import { select } from "../forms.js";
@@ -116,7 +116,7 @@ function sensorCards(rangeMs) {
 		const charted = others.splice(0, CARD_CHARTS);
 		const key = JSON.stringify([stream.stream_id, charted.map(({ title }) => title).sort()]);
 		const sensor = known.get(key) ?? newCard(stream.stream_id, charted);
-		patch(sensor.others, others.length > 0 && row(others.map(latestValue)));
+		patch(sensor.others, others.length > 0 && row(others.map(latestValue)), lateWarning(stream));
 		return [key, sensor];
 	}
 	function show(streams) {

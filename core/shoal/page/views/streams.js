@@ -4,7 +4,7 @@ import { getLocal, inStore, read } from "../api.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { csvButton } from "../charts/csv.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
-import { fieldCharts, fittingRange } from "../charts/sensors.js";
+import { fieldCharts, fittingRange, lateWarning } from "../charts/sensors.js";
 import { h } from "../dom.js";
 import { EVENT_COLUMNS, PAGE_EVENTS, streamLink } from "../event-list.js";
 import { count, duration, number, visible } from "../format.js";
@@ -24,7 +24,7 @@ export async function streamsView({ prefix, after }) {
 	const { streams, next } = await latest({ prefix, after, limit: PAGE_STREAMS });
 	const columns = {
 		Stream: (each) => streamLink(each.stream_id),
-		"Last event": (each) => each.time && time(each.time),
+		"Last event": (each) => each.time && h("div", {}, time(each.time), lateWarning(each)),
 		Age: (each) => each.time && duration(Math.max(0, nodeNowMs() - each.epoch_us / 1000) / 1000),
 		Version: (each) => number(each.version),
 	};
@@ -50,6 +50,7 @@ export async function streamView({ id, from, range }, signal) {
 	const [stream] = from ? [] : (await latest({ stream: id })).streams; // older pages begin with their table
 	return [
 		heading(["Stream ", text(id, 1024)], appendButton(id)),
+		lateWarning(stream),
 		stream?.fields.length > 0 && charts(stream, RANGES.has(range) ? range : fittingRange([stream]), signal),
 		card(
 			null,
