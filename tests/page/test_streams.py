@@ -84,3 +84,20 @@ def test_a_stream_whose_latest_values_are_uncertain_is_marked_in_each_view(page,
         expect(place).to_contain_text("newer values may exist")
         expect(page.get_by_text("newer values may exist")).to_have_count(1)
     page.unroute_all(behavior="wait")
+
+
+def test_a_download_that_lacks_a_chart_is_named_partial(page, visit, store, expected_errors) -> None:
+    record(store, "well", "measured", [(2, {"metres": 3}), (1, {"metres": 4})])
+    expected_errors.append("/series?")
+    page.route(re.compile(r"/series\?"), lambda route: route.abort())
+    visit("stream?id=well")
+
+    def downloaded_name() -> str:
+        with page.expect_download() as download:
+            press(page, "Download CSV")
+        return download.value.suggested_filename
+
+    assert downloaded_name() == "shoal-partial.csv"
+    page.unroute_all(behavior="wait")
+    expect(page.locator(".chart")).to_contain_text("Lowest 3, highest 4")
+    assert downloaded_name() == "shoal.csv"

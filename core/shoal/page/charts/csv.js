@@ -8,6 +8,9 @@ const VALUES = ["min", "max", "mean", "last", "count"];
 const cell = (value) =>
 	typeof value === "string" ? `"${value.replace(/^\s*[=+@-]|^[\t\r]/, "'$&").replaceAll('"', '""')}"` : value;
 
+/** Whether a chart failed, is still loading, or leaves out streams. */
+const isPartial = ({ error, series }) => error || series.some(({ response }) => !response.interval_us || response.next);
+
 export function csvButton(charts) {
 	return button("Download CSV", () => {
 		const rows = [["stream_id", "field", "time", ...VALUES]];
@@ -19,6 +22,7 @@ export function csvButton(charts) {
 						rows.push([cell(line.stream), cell(query.field), new Date(point.start).toISOString(), ...values]);
 					}
 		const sampled = charts().some((chart) => chart.sampled);
-		download(`${rows.join("\r\n")}\r\n`, sampled ? "shoal-sample.csv" : "shoal.csv");
+		const suffix = charts().some(isPartial) ? "-partial" : sampled ? "-sample" : "";
+		download(`${rows.join("\r\n")}\r\n`, `shoal${suffix}.csv`);
 	});
 }
