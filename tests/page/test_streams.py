@@ -101,3 +101,13 @@ def test_a_download_that_lacks_a_chart_is_named_partial(page, visit, store, expe
     page.unroute_all(behavior="wait")
     expect(page.locator(".chart")).to_contain_text("Lowest 3, highest 4")
     assert downloaded_name() == "shoal.csv"
+
+
+def test_the_age_of_a_long_value_stays_on_one_line(page, visit, store) -> None:
+    record(store, "meter", "measured", [(5, {"total": -987_654_321_096.76})])
+    visit("stream?id=meter")
+    age = page.locator(".values small")
+    expect(age).to_contain_text("minutes ago")
+    for width in range(320, 420, 20):
+        page.set_viewport_size({"width": width, "height": 740})
+        assert age.evaluate("(age) => age.getClientRects().length") == 1
